@@ -21,7 +21,6 @@ const ENTRIES = {
   demo: 'daemon/demo.js',
   'seek-main': 'daemon/host/os/seek-main.js',
   'handshake-main': 'daemon/nbd/tls/handshake-main.js',
-  'xattr-probe-main': 'daemon/nbd/attach/xattr-probe-main.js',
 };
 
 const NODE_BUILD_OPTIONS = {

@@ -3,7 +3,7 @@
 // set DESTDIR to install into another directory.
 //
 // debian/rules passes --package, which installs everything except the configuration under /usr.
-import { execFileSync } from 'node:child_process';
+import { execFileSync, spawnSync } from 'node:child_process';
 import { chmodSync, cpSync, existsSync, mkdirSync, rmSync, writeFileSync } from 'node:fs';
 import { dirname, join, resolve } from 'node:path';
 import { listInstalledFiles, ROOT, updateInitramfs } from './system/files.js';
@@ -38,6 +38,8 @@ execFileSync('chmod', ['-R', 'u=rwX,go=rX', ...targets]);
 if (root === '/' && existsSync('/run/systemd/system')) {
   // Create the user of dmiod-monitor.service.
   execFileSync('systemd-sysusers', ['dmiod.conf']);
+  // Apply 60-dmiod.conf. This fails in a container, and `dmio doctor` then reports the setting.
+  spawnSync('/lib/systemd/systemd-sysctl', ['--prefix=/vm/watermark_boost_factor']);
   execFileSync('systemctl', ['daemon-reload']);
 }
 if (root === '/') updateInitramfs();

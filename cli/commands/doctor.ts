@@ -1,7 +1,6 @@
 // `dmio doctor` checks whether this host meets the requirements of the dmiod daemon.
 
 import type { Command } from 'commander';
-import { listContentCopies } from '../client/content-copies.ts';
 import { CommandContext, withExample } from '../client/context.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
@@ -21,7 +20,7 @@ export function addDoctor(program: Command): void {
     .description(
       reflow(`
         Check the requirements of dmiod on this host, including the nbd kernel module, nbd-client,
-        io_uring, privileges, resource limits, udev and LVM, disks with the same UUID as a mirror, /etc/fstab,
+        io_uring, privileges, resource limits, udev and LVM, vm.watermark_boost_factor, the monitor,
         the error recovery control (smartctl -l scterc) and kernel timeout of the disks below the legs,
         certificates that expire soon, the witness, and
         whether the daemon is reachable and protected against a shortage of memory. Each problem is
@@ -40,7 +39,6 @@ export function addDoctor(program: Command): void {
     // The import is dynamic to keep the other commands fast to start.
     const { runHostChecks, checkMemoryProtection } = await import('../local/tools/doctor.ts');
     const { checkErrorRecovery } = await import('../local/tools/error-recovery.ts');
-    const { checkFstab } = await import('../local/tools/fstab-check.ts');
     const daemon = await checkDaemon(context);
     const devices = await listDevices(context);
     const checks = [
@@ -50,8 +48,6 @@ export function addDoctor(program: Command): void {
       daemon.check,
       ...checkCertificates(devices ?? []),
       ...(await checkWitness(context)),
-      ...(await checkContentCopies(context)),
-      ...checkFstab(devices ?? []),
     ];
     const rows = checks.map(({ name, verdict, finding, remedy }) => [
       VERDICT_LABELS[verdict],
@@ -117,18 +113,6 @@ async function checkWitness(context: CommandContext) {
         finding: message,
         remedy: null,
       }) as const,
-  );
-}
-
-async function checkContentCopies(context: CommandContext) {
-  const copies = await listContentCopies(context).catch((error: unknown) => {
-    // `checkDaemon` reports a daemon that does not answer.
-    if (error instanceof ControlError) return [];
-    throw error;
-  });
-  return copies.map(
-    ({ isHidden, finding, remedy }) =>
-      ({ name: 'copy', verdict: isHidden ? 'warn' : 'bad', finding, remedy }) as const,
   );
 }
 

@@ -7,7 +7,6 @@ import { accessSync, constants, existsSync, mkdirSync, rmSync, writeFileSync } f
 import { ControlError, getErrorMessage } from '../../core/control/error.ts';
 import { DEFAULT_CONTROL_SOCKET } from '../client/context.ts';
 import { runProgramSync } from '../../daemon/host/os/programs.ts';
-import { tryReadDir } from '../../daemon/host/os/try-read.ts';
 
 /** The directory of the unit's environment files, which are named after the devices. */
 const SETTINGS_DIR = '/etc/dmiod/attach';
@@ -79,17 +78,6 @@ export function enableAtBoot(name: string, device: string, options: readonly str
 
 export function isEnabledAtBoot(name: string): boolean {
   return runProgramSync('systemctl', ['--quiet', 'is-enabled', getUnitName(name)]).code === 0;
-}
-
-/**
- * Returns the names of the devices that systemd attaches at boot, if `control` is the socket of dmiod.service.
- * This reads the links of the enabled units, because systemctl can hang on a host that is in trouble.
- */
-export function listEnabledAtBoot(control: string): readonly string[] {
-  if (control !== DEFAULT_CONTROL_SOCKET) return [];
-  return tryReadDir('/etc/systemd/system/sysinit.target.wants').flatMap(
-    (unit) => /^dmiod-attach@([^@]+)\.service$/.exec(unit)?.[1] ?? [],
-  );
 }
 
 /**

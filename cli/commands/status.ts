@@ -5,17 +5,13 @@
 
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { Command } from 'commander';
-import { HEALTH_EXIT_CODES } from '../../core/control/conditions.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import type { StatusReport } from '../../core/control/status.ts';
-import { listContentCopies } from '../client/content-copies.ts';
 import { findStoppedMirrors } from '../client/stopped-mirrors.ts';
 import { colorize } from '../terminal/color.ts';
 import { CommandContext, parseIntervalOption, withExample } from '../client/context.ts';
 import { getCheckExitCode, formatCheck, formatStatus } from '../format/status.ts';
 import { getColumns, isTerminal, Screen } from '../terminal/screen.ts';
 import { plainText, wrapLine } from '../format/text.ts';
-import { listEnabledAtBoot } from './persistent.ts';
 
 interface StatusOptions {
   /** Reports the worst state of the selected devices in the exit code. */
@@ -46,8 +42,8 @@ export function addStatus(program: Command): void {
 
         With --check, the exit status reports the worst state of all selected devices: 0 healthy, 10
         degraded or suspended, 11 starting or resyncing, 12 failed, 13 in sync but corrupt, mismatched or awaiting a
-        scrub, 15 anything else that needs attention. A device that is attached at boot, but that the daemon
-        does not know, counts as failed.
+        scrub, 15 anything else that needs attention, such as a device that is set up to attach at boot but is
+        not attached. If the daemon has no record of such a device, it counts as failed.
       `),
     )
     .argument('[NAME]', 'name of a device (default: all devices)')
@@ -99,54 +95,18 @@ async function printStatus(
   isVerbose: boolean,
 ): Promise<void> {
   const report = await context.call('status', { name, cells: getMapWidth(context, isVerbose) });
-  const missing = name === undefined ? listMissingDevices(context, report) : [];
-  const copies = report.devices.length === 0 ? [] : await listContentCopies(context, report);
-  const warnings = copies.map(({ finding, remedy }) => `Warning: ${finding}. ${remedy}`);
   const { mirrors, lines } =
     report.devices.length === 0 ? await findStoppedMirrors() : { mirrors: [], lines: [] };
-  context.print(
-    {
-      ...report,
-      ...(copies.length > 0 && { copies }),
-      ...(mirrors.length > 0 && { stoppedMirrors: mirrors }),
-      ...(missing.length > 0 && { missingDevices: missing }),
-    },
-    [
-      ...colorize(formatStatus(report.devices, isVerbose, getColumns(), warnings)),
-      ...lines,
-      ...missing.flatMap(formatMissingDevice),
-    ],
-  );
+  context.print({ ...report, ...(mirrors.length > 0 && { stoppedMirrors: mirrors }) }, [
+    ...colorize(formatStatus(report.devices, isVerbose, getColumns())),
+    ...lines,
+  ]);
 }
 
 async function printCheck(context: CommandContext, name: string | undefined): Promise<void> {
   const report = await context.call('status', { name });
-  const missing = name === undefined ? listMissingDevices(context, report) : [];
-  context.print({ ...report, ...(missing.length > 0 && { missingDevices: missing }) }, [
-    ...formatCheck(report.devices),
-    ...missing.map((device) => `${device}: missing`),
-  ]);
-  process.exitCode =
-    missing.length > 0 ? HEALTH_EXIT_CODES.FAILED : getCheckExitCode(report.devices);
-}
-
-/** Returns the devices that the host attaches at boot, but of which the daemon has no record. */
-function listMissingDevices(
-  { control }: CommandContext,
-  { devices }: StatusReport,
-): readonly string[] {
-  return listEnabledAtBoot(control).filter(
-    (name) => !devices.some((device) => device.name === name),
-  );
-}
-
-function formatMissingDevice(name: string): readonly string[] {
-  return [
-    '',
-    `${name} is MISSING: this host attaches it at boot, but dmiod has no record of it.`,
-    '  Start it from its legs with "dmio assemble", and then attach it. If you have removed it on purpose,',
-    `  use "dmio detach ${name} --persistent", and delete its line from /etc/fstab.`,
-  ];
+  context.print(report, formatCheck(report.devices));
+  process.exitCode = getCheckExitCode(report.devices);
 }
 
 /**

@@ -61,7 +61,7 @@ export function formatDeviceList(report: ListReport): Line[] {
 
 /**
  * Returns the output of `dmio status`: the health and the table of each device, those that need
- * attention first, and then `warnings`. Prose is wrapped to `columns`.
+ * attention first. Prose is wrapped to `columns`.
  * `isVerbose` adds the region counts, the region map (a one-line picture of the dirty and
  * out-of-sync regions), the options that are set, and the attempts to re-add a leg.
  */
@@ -69,7 +69,6 @@ export function formatStatus(
   all: readonly DeviceStatus[],
   isVerbose: boolean,
   columns: number,
-  warnings: readonly string[] = [],
 ): Line[] {
   const devices = withoutLegDevices(all);
   if (devices.length === 0) return ['no devices'];
@@ -83,10 +82,6 @@ export function formatStatus(
     ],
   );
   if (devices.length > 1 && troubled.length === 0) blocks.unshift(formatHealthLines(devices));
-  for (const warning of warnings) {
-    const [prose = '', ...command] = warning.split(/(?<=run:) (?!.*run: )/);
-    blocks.push([...wrapWords(prose, columns, ''), ...command.map((line) => `    ${line}`)]);
-  }
   return blocks.flatMap((block, i) => (i === 0 ? block : ['', ...block]));
 }
 

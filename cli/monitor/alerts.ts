@@ -140,8 +140,7 @@ function findConditionAlerts(
   isReminder: boolean,
 ): Alert[] {
   const { name, conditions } = device;
-  const toKey = ({ code, leg, peer, filesystem }: Condition): string =>
-    JSON.stringify([code, leg, peer, filesystem]);
+  const toKey = ({ code, leg, peer }: Condition): string => JSON.stringify([code, leg, peer]);
   const before = reported.get(name) ?? [];
   const current = conditions.filter(({ severity }) => severity !== 'info');
   const added = current.filter((condition) => !before.includes(toKey(condition)));

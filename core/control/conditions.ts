@@ -168,100 +168,66 @@ function adviseOnCause(
   return adviseOnSilentServer(message, forward.host, peers);
 }
 
-const FILESYSTEM_FAULTS = {
-  'shut-down': 'has shut down',
-  'read-only': 'has become read-only',
-  errors: 'has reported errors, and may refuse writes',
-} as const;
-export type FilesystemFault = keyof typeof FILESYSTEM_FAULTS;
-
 /** Why applications may be unable to use the /dev/nbdN of a device. */
 export type AttachmentProblem =
-  | { readonly kind: 'reconnecting'; readonly command: null }
-  /** `command` attaches the device again, and mounts its filesystems. */
-  | { readonly kind: 'io-errors' | 'disconnected'; readonly command: string }
-  /** `filesystem` is the block device. `isLasting` means longer than a mount or an unmount usually takes. */
-  | {
-      readonly kind: 'filesystem-unchecked';
-      readonly filesystem: string;
-      readonly isLasting: boolean;
-    }
-  | FilesystemFailure;
-
-interface FilesystemFailure {
-  readonly kind: 'filesystem-failed';
-  /** The path of the block device. */
-  readonly filesystem: string;
-  readonly fault: FilesystemFault;
-  /** A process whose namespace has a mount of its own, such as "process 412 (nginx)", or null. */
-  readonly holder: string | null;
-  /** Null if the filesystem is in use although the host has not mounted it. */
-  readonly onHost: {
-    readonly mountPoint: string;
-    /** The mount points of other devices that the operator has to unmount first. */
-    readonly otherMounts: readonly string[];
-    /** Mounts the filesystem again. */
-    readonly command: string;
-  } | null;
-}
-
-function adviseOnFilesystem({ filesystem, fault, holder, onHost }: FilesystemFailure): Advice {
-  const failure = `the filesystem on ${onHost?.mountPoint ?? filesystem} ${FILESYSTEM_FAULTS[fault]}`;
-  if (onHost === null) {
-    const use =
-      holder === null
-        ? 'It is still in use, for example after "umount -l". Stop the programs that use it'
-        : `It is mounted in the namespace of ${holder}. Stop that container or service`;
-    return advise(`${failure}. ${use}, check the filesystem, and mount it again`);
-  }
-  const { otherMounts, command } = onHost;
-  const example = holder === null ? '' : `, including ${holder}`;
-  const unmount = otherMounts.length > 0 ? `, and unmount ${otherMounts.join(' and ')}` : '';
-  return advise(
-    `${failure}. Check the kernel log`,
-    `To recover, stop the programs and containers that use the filesystem${example}${unmount}. Then`,
-    command,
-  );
-}
+  /** `missing` means that the host attaches the device at boot, but that it is not attached. */
+  | { readonly kind: 'attaching' | 'reconnecting' | 'missing' }
+  /** `command` attaches the device again. */
+  | { readonly kind: 'io-errors' | 'disconnected'; readonly command: string };
 
 /** Returns the condition for a problem of an attachment, once the device itself can serve I/O. */
 export function checkAttachment(
   { name, state }: DeviceStatus,
-  problem: AttachmentProblem,
+  problem: AttachmentProblem | null,
 ): Condition[] {
-  if (state === 'starting' || state === 'failed') return [];
-  if (problem.kind === 'reconnecting') {
-    const advice = advise('dmiod is reconnecting the attached device, and its I/O waits');
-    return [createCondition('attachment-disconnected', 'STARTING', advice, { severity: 'info' })];
+  if (problem === null || state === 'starting' || state === 'failed') return [];
+  const info = { severity: 'info' } as const;
+  const critical = { severity: 'critical' } as const;
+  switch (problem.kind) {
+    case 'attaching': {
+      const advice = advise('the device is about to be attached');
+      return [createCondition('attachment-missing', 'STARTING', advice, info)];
+    }
+    case 'reconnecting': {
+      const advice = advise('dmiod is reconnecting the attached device, and its I/O waits');
+      return [createCondition('attachment-disconnected', 'STARTING', advice, info)];
+    }
+    case 'missing': {
+      const unit = `dmiod-attach@${name}`;
+      const advice = advise(
+        `the device is set up to attach at boot, but is not attached. If an attach has failed, "journalctl -u ${unit}" ` +
+          `has the reason. To stop attaching the device at boot, use "dmio detach ${name} --persistent"`,
+        'To attach it',
+        `systemctl restart ${unit}`,
+      );
+      return [createCondition('attachment-missing', 'ATTENTION', advice, critical)];
+    }
+    case 'io-errors':
+    case 'disconnected': {
+      const message =
+        problem.kind === 'disconnected'
+          ? 'the attached device has no connection, so its I/O hangs or fails'
+          : 'I/O on the attached device has failed, so a filesystem on it may be read-only or shut down. ' +
+            `If the filesystem works, clear this warning with "dmio acknowledge ${shellQuote(name)}"`;
+      const advice = advise(
+        `${message}. After a new attach, check the filesystems and mount them again`,
+        'To attach the device again, stop the programs that use it. Then',
+        problem.command,
+      );
+      return [createCondition(`attachment-${problem.kind}`, 'ATTENTION', advice, critical)];
+    }
   }
-  if (problem.kind === 'filesystem-unchecked') {
-    const { kind, filesystem, isLasting } = problem;
-    const advice = advise(
-      `dmiod cannot check whether the filesystem on ${filesystem} works. That is normal during a mount ` +
-        'or an unmount. If it lasts, look for errors in "journalctl -u dmiod". If the filesystem is out of ' +
-        'reach, as after "umount -l", mount it on an empty directory',
-    );
-    const severity = isLasting ? 'warning' : 'info';
-    return [createCondition(kind, 'ATTENTION', advice, { severity, filesystem })];
-  }
-  if (problem.kind === 'filesystem-failed') {
-    const { kind, filesystem } = problem;
-    const advice = adviseOnFilesystem(problem);
-    return [createCondition(kind, 'ATTENTION', advice, { severity: 'critical', filesystem })];
-  }
-  const message =
-    problem.kind === 'disconnected'
-      ? 'the attached device has no connection, so its I/O hangs or fails'
-      : 'I/O on the attached device has failed, so a filesystem on it may be read-only or shut down. ' +
-        `If the filesystem works, clear this warning with "dmio acknowledge ${shellQuote(name)}"`;
+}
+
+/** Returns the condition of a device that is attached, or set up to attach at boot, but that the daemon does not know. */
+export function describeUnknownDevice(name: string): Condition {
   const advice = advise(
-    message,
-    'To recover, make sure that no program uses the device. Then',
-    problem.command,
+    'this host expects the device as an attached disk, but dmiod has no record of it. ' +
+      `If you have removed the device on purpose, use "dmio detach ${shellQuote(name)} --persistent"`,
+    'To start it from its disks',
+    'dmio assemble --scan',
   );
-  return [
-    createCondition(`attachment-${problem.kind}`, 'ATTENTION', advice, { severity: 'critical' }),
-  ];
+  return createCondition('attachment-missing', 'FAILED', advice);
 }
 
 function* checkRedundancy(

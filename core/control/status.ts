@@ -199,8 +199,7 @@ export interface Condition extends Advice {
     | ('certificate-expiring' | 'certificate-expired')
     | ('legs-differ' | 'leg-needs-scrub' | 'scrub-overdue' | 'transfer-failed' | 'transfer-overdue')
     | ('health-unknown' | 'access-rules-differ' | 'writers-revoked' | 'witness')
-    | ('attachment-io-errors' | 'attachment-disconnected')
-    | ('filesystem-failed' | 'filesystem-unchecked')
+    | ('attachment-io-errors' | 'attachment-disconnected' | 'attachment-missing')
     | ('snapshot-dropped' | 'snapshot-failed')
     | ('snapshot-store-nearly-full' | 'snapshot-store-blocked');
   /** The word in the headline if this is the worst condition. docs/reference/glossary.md defines the words. */
@@ -212,8 +211,6 @@ export interface Condition extends Advice {
   readonly leg: string | null;
   /** For a backup or replication, its `TransferStatus.peer`. For a host's own certificate, that host. */
   readonly peer?: string | null;
-  /** For a condition of a filesystem, the path of its block device. */
-  readonly filesystem?: string;
 }
 
 export interface DeviceStatus {

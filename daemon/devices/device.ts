@@ -76,6 +76,8 @@ export class Device {
   readonly name: string;
   readonly exported: ServedExport;
   readonly legManager: LegManager;
+  /** The value of `performance.now()` when the device started. */
+  readonly startedAtMs = performance.now();
   readonly runner: Runner;
   readonly recordWriter: DeviceRecordWriter;
   readonly currentLegs: OpenLegs;

@@ -12,6 +12,7 @@ import type { LegRecord } from '../../core/mirror/superblock/update.ts';
 import type { DeviceRecord } from '../state/device-record.ts';
 import { describeError, toErrorInfo } from '../host/os/system-error.ts';
 import { describeDeviceReason } from '../../core/control/device-text.ts';
+import { describeUnknownDevice } from '../../core/control/conditions.ts';
 import { legReasonFields } from '../../core/control/leg-text.ts';
 import { withDefaults } from '../../core/control/options.ts';
 import type { DeviceDefinition } from '../state/device-record.ts';
@@ -99,6 +100,13 @@ export class FailedDevice {
   toError(): ControlError {
     return new ControlError('io', `device ${this.name} has failed: ${this.reasonWithHint}`);
   }
+}
+
+/** Returns the status of a device that the host expects as an attached disk, but of which the daemon has no record. */
+export function getUnknownDeviceStatus(name: string): DeviceStatus {
+  const error = new ControlError('no-device', `device ${name} does not exist`);
+  const status = new FailedDevice(name, error, null).status();
+  return { ...status, reason: error.message, conditions: [describeUnknownDevice(name)] };
 }
 
 /** Returns the part of the status that the record alone provides, for a device that is not running. */

@@ -38,7 +38,7 @@ import { ChangeNotifier, waitForDevice, type WaitCondition } from './change-noti
 import { DeviceQueue } from '../host/os/device-queue.ts';
 import { Device } from './device.ts';
 import { DeviceRegistry } from './registry.ts';
-import { FailedDevice } from './failed-device.ts';
+import { FailedDevice, getUnknownDeviceStatus } from './failed-device.ts';
 import { ClosingDevices, withChangeTimeout, resumeForShutdown } from './close.ts';
 import { checkRule } from './gate.ts';
 import { StartingDevices } from './starting.ts';
@@ -86,7 +86,10 @@ export interface ManagerOptions extends Pick<
    * disconnected.
    */
   getAttachedPath(name: string): string | undefined;
-  listAttachmentProblems(name: string): Promise<readonly AttachmentProblem[]>;
+  /** @param startedAtMs as in `Device` */
+  findAttachmentProblem(name: string, startedAtMs: number): Promise<AttachmentProblem | null>;
+  /** Returns the names of the devices that are attached, or that the host attaches at boot. */
+  listExpectedDevices(): Promise<readonly string[]>;
   listWitnessConditions(status: DeviceStatus): Promise<readonly Condition[]>;
   /** Returns the certificates and revocation lists of the NBD server. */
   listValidities(): readonly Validity[];
@@ -307,14 +310,20 @@ export class DeviceManager {
 
   /**
    * Returns the status of one device or of all. `cells` is the number of cells in the region map,
-   * which summarizes the sync state of each part of a mirror, or 0 for no map.
+   * which summarizes the sync state of each part of a mirror, or 0 for no map. The list of all devices also
+   * has a failed entry for each device that the host expects as an attached disk, but that has no record.
    */
   async status(name?: string, cells = 0): Promise<readonly DeviceStatus[]> {
     const complete = async (local: DeviceStatus): Promise<DeviceStatus> => {
       const forwarding = this.devices.findRunning(local.name)?.forwarding;
       return forwarding && local.forward ? fetchServedStatus(local, forwarding, cells) : local;
     };
-    return Promise.all((await this.getLocalStatus(name, cells, true)).map(complete));
+    const known = await Promise.all((await this.getLocalStatus(name, cells, true)).map(complete));
+    if (name !== undefined) return known;
+    const unknown = (await this.options.listExpectedDevices()).filter(
+      (expected) => this.isNameFree(expected) && !known.some((one) => one.name === expected),
+    );
+    return [...known, ...unknown.map(getUnknownDeviceStatus)];
   }
 
   /**
@@ -330,7 +339,7 @@ export class DeviceManager {
       name === undefined ? this.starting.list() : [this.starting.get(name) ?? []].flat();
     const unlisted = starting
       .filter((one) => !this.devices.has(one.name))
-      .map((one) => this.addConditions(one.status(), []));
+      .map((one) => this.addConditions(one.status(), null));
     if (name !== undefined && unlisted.length > 0) return unlisted;
     const answers = await this.devices.query(name, async (entry): Promise<DeviceStatus> => {
       const status = await entry.status(this.options.getUri(entry.name), cells);
@@ -339,16 +348,16 @@ export class DeviceManager {
       const transfers = status.forward ? [] : this.transfers.getStatus(status);
       return { ...status, state, transfers, ...(expectedClients > 0 && { expectedClients }) };
     });
-    // This is outside the query's time limit, because a slow check of a filesystem is no failure of the device.
+    // This is outside the query's time limit, because a slow peer or system disk is no failure of the device.
     const listed = await Promise.all(
       answers.map(async (status) => {
         const device = this.devices.findRunning(status.name);
-        const [problems, peers, ofWitness] = await Promise.all([
-          this.options.listAttachmentProblems(status.name),
+        const [problem, peers, ofWitness] = await Promise.all([
+          device ? this.options.findAttachmentProblem(status.name, device.startedAtMs) : null,
           asksPeers ? gatherPeerFacts(status, device) : undefined,
           asksPeers ? this.options.listWitnessConditions(status) : [],
         ]);
-        return this.addConditions(status, problems, peers, ofWitness);
+        return this.addConditions(status, problem, peers, ofWitness);
       }),
     );
     return [...listed, ...unlisted].sort((a, b) => (a.name < b.name ? -1 : 1));
@@ -356,14 +365,14 @@ export class DeviceManager {
 
   private addConditions(
     status: DeviceStatus,
-    problems: readonly AttachmentProblem[],
+    problem: AttachmentProblem | null,
     peers?: PeerFacts,
     ofWitness: readonly Condition[] = [],
   ): DeviceStatus {
     const history = this.incidents.getHistory(status.name);
     const conditions = sortWorstFirst([
       ...listConditions(status, history, Date.now(), peers),
-      ...problems.flatMap((problem) => checkAttachment(status, problem)),
+      ...checkAttachment(status, problem),
       ...this.certificates.listConditions(status, this.options.listValidities()),
       ...ofWitness,
     ]);

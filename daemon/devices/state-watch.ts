@@ -18,16 +18,13 @@ const POLL_MS_PER_DEVICE = 200;
 export async function watchStateDir(
   manager: DeviceManager,
   store: StateStore,
-  attachments: { restoreIfDeleted(): Promise<void> },
   signal: AbortSignal,
 ): Promise<void> {
   let loggedError: string | null = null;
   while (!signal.aborted) {
     const count = manager.devices.listRunning().length;
     await sleep(Math.max(CATCH_UP_MS, POLL_MS_PER_DEVICE * count), undefined, { ref: false });
-    const why = await restoreFiles(manager, store, signal)
-      .then(() => attachments.restoreIfDeleted())
-      .then(() => null, describeError);
+    const why = await restoreFiles(manager, store, signal).then(() => null, describeError);
     if (why !== null && why !== loggedError)
       manager.log.error({ why }, 'cannot restore the files of the state directory');
     loggedError = why;

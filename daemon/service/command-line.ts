@@ -3,6 +3,7 @@
  * a signal stops it. Options override the config file, which overrides the defaults.
  */
 import { resolve } from 'node:path';
+import { ENABLED_UNITS_DIR } from '../nbd/attach/boot-attachments.ts';
 import { Command, CommanderError, InvalidArgumentError, Option } from 'commander';
 import {
   ControlError,
@@ -264,8 +265,10 @@ async function serve(options: Options, { runtimeDir, accepted, fallback }: Start
   const signals = new SignalHandlers();
   exitOnUncaughtException(log);
   const settings = resolveSettings(options, config);
+  // The units run `dmio` without --control, so they concern only the daemon with the default socket.
+  const enabledUnitsDir = settings.control === DEFAULTS.control ? ENABLED_UNITS_DIR : undefined;
   const daemon = await Daemon.start(
-    { ...settings, runtimeDir, legWaitMs: await chooseLegWaitMs(runtimeDir) },
+    { ...settings, runtimeDir, enabledUnitsDir, legWaitMs: await chooseLegWaitMs(runtimeDir) },
     log,
   );
   const accept = (acceptedText: string): void =>

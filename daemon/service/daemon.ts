@@ -13,6 +13,7 @@ import type { Config } from './config/schema.ts';
 import { selectEngine, type EngineName, type EngineOption } from '../engine/uring/select-engine.ts';
 import { createCommandHandler, allowOnlyStatusCommands } from './commands/dispatch.ts';
 import { Attachments } from '../nbd/attach/attachments.ts';
+import { BootAttachments } from '../nbd/attach/boot-attachments.ts';
 import { reconfigureNbd } from '../nbd/attach/netlink.ts';
 import { NbdSysfs } from '../nbd/attach/nbd-sysfs.ts';
 import { getAttachStatePath } from '../nbd/attach/attach-state.ts';
@@ -98,6 +99,8 @@ export interface DaemonSettings {
    * default is the state directory.
    */
   readonly runtimeDir?: string | undefined;
+  /** The directory with the links of dmiod-attach@NAME.service, if those units talk to this daemon. */
+  readonly enabledUnitsDir?: string | undefined;
   readonly listen: readonly ListenAddress[];
   /** The address of the Prometheus endpoint, or null for none. */
   readonly metrics: MetricsAddress | null;
@@ -185,7 +188,8 @@ export class Daemon {
       getForwardingHost: () => this.handover,
       onSpaceRequest: (name) => void provideSpace(this.manager, name),
       getAttachedPath: (name) => this.attachments.findWritableNbdPath(name),
-      listAttachmentProblems: (name) => this.attachments.listProblems(name),
+      findAttachmentProblem: (name, startedAtMs) => this.attachments.findProblem(name, startedAtMs),
+      listExpectedDevices: () => this.attachments.listExpectedDevices(),
       listWitnessConditions: (status) => this.witness.listConditions(status),
       listValidities: () => this.tls?.validities ?? [],
       onCrashed: (record, closed) => recovery.onCrashed(record, closed),
@@ -252,7 +256,8 @@ export class Daemon {
   }
 
   private createAttachments(settings: DaemonSettings, exports: ExportTable): Attachments {
-    const { stateDir, runtimeDir = stateDir } = settings;
+    const { stateDir, runtimeDir = stateDir, enabledUnitsDir } = settings;
+    const atBoot = enabledUnitsDir === undefined ? null : new BootAttachments(enabledUnitsDir);
     return new Attachments({
       server: this.server,
       exports,
@@ -260,7 +265,7 @@ export class Daemon {
       log: this.log,
       socketDir: getSocketDir(settings),
       statePath: getAttachStatePath(runtimeDir),
-      copyPath: stateDir === runtimeDir ? null : getAttachStatePath(stateDir),
+      listBootAttachments: async () => (await atBoot?.list()) ?? [],
       reconfigure: reconfigureNbd,
       onForeignDisconnect: (name, nbd) =>
         this.manager.publish(name, { kind: 'device-disconnected', leg: null, nbd }),
@@ -299,7 +304,7 @@ export class Daemon {
       daemon.started = withReservedFds(() => daemon.startDevices(devices)).then(() => {
         if (daemon.stopping === undefined) log.info({}, 'ready');
       });
-      void watchStateDir(daemon.manager, store, daemon.attachments, daemon.running.signal);
+      void watchStateDir(daemon.manager, store, daemon.running.signal);
       return daemon;
     } catch (error) {
       await daemon.stop();
@@ -516,13 +521,6 @@ export class Daemon {
 
   private async listKnownDevices(): Promise<KnownDevices> {
     const all = [...this.store.loadAll()];
-    // A filesystem is waiting for each attached device, so a deleted record must not keep it from starting.
-    for (const name of this.attachments.listWritableDevices()) {
-      const found = all.some((entry) => entry.name === name)
-        ? undefined
-        : this.store.undelete(name);
-      if (found !== undefined) all.push(found);
-    }
     const restartable = all.filter(({ record }) => record?.restart !== false);
     for (const { name } of all.filter((entry) => !restartable.includes(entry))) {
       this.log.info(

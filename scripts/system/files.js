@@ -147,6 +147,7 @@ function listSystemFiles(prefix) {
       'udev/forget-physical-volume',
     ].map((script) => relocate(script, `${prefix}/lib/dmiod/${basename(script)}`, 0o755)),
     relocate('dmiod.sysusers', `${prefix}/lib/sysusers.d/dmiod.conf`),
+    relocate('dmiod.sysctl', `${prefix}/lib/sysctl.d/60-dmiod.conf`),
     relocate('udev/64-0-dmiod.rules', `${config}/udev/rules.d/64-0-dmiod.rules`),
     relocate('udev/initramfs-hook', `${initramfs}/hooks/dmiod`, 0o755),
   ];

@@ -7,6 +7,7 @@ import { existsSync } from 'node:fs';
 import { release } from 'node:os';
 import { errnoName } from '../../../core/base/errno.ts';
 import { formatBytes } from '../../../core/base/units.ts';
+import { ControlError } from '../../../core/control/error.ts';
 import type { MemoryProtection, WitnessCheck } from '../../../core/control/status.ts';
 import { NbdSysfs } from '../../../daemon/nbd/attach/nbd-sysfs.ts';
 import { hasCapSysAdmin } from '../../../daemon/nbd/attach/nbd-client.ts';
@@ -20,7 +21,7 @@ import { toWitness } from '../../../daemon/service/config/peers.ts';
 import { checkWitness } from '../../../daemon/witness/check.ts';
 import type { HostCheck } from './host-check.ts';
 import { checkLvm, installLvmFilter } from './lvm-check.ts';
-import { findProgram } from '../../../daemon/host/os/programs.ts';
+import { findProgram, runProgramSync } from '../../../daemon/host/os/programs.ts';
 import { tryReadFile } from '../../../daemon/host/os/try-read.ts';
 
 /**
@@ -33,8 +34,8 @@ const MIN_LOCKED_BYTES = 8 * 2 ** 20;
 
 /**
  * Runs all checks and returns the results in display order. The PR_SET_IO_FLUSHER check is omitted
- * if the FFI library for system calls cannot be loaded, and the udev and LVM checks on a host
- * without those programs.
+ * if the FFI library for system calls cannot be loaded, and the checks of the monitor, udev and LVM on
+ * a host without systemd or those programs.
  * @param installsLvmFilter first run `installLvmFilter`, and throw its errors
  */
 export async function runHostChecks(installsLvmFilter = false): Promise<readonly HostCheck[]> {
@@ -63,7 +64,9 @@ export async function runHostChecks(installsLvmFilter = false): Promise<readonly
       MIN_LOCKED_BYTES,
       'set LimitMEMLOCK=infinity in the unit, or run: ulimit -l unlimited',
     ),
+    ...checkWatermarkBoost(tryReadFile('/proc/sys/vm/watermark_boost_factor')),
     checkSystemd(),
+    ...(isSystemdRunning() ? [checkMonitor()] : []),
     ...(isUdevRunning() ? [checkUdevRules()] : []),
     ...checkLvm(),
   ];
@@ -73,7 +76,8 @@ export async function runHostChecks(installsLvmFilter = false): Promise<readonly
 export async function checkDefaultWitness(): Promise<readonly WitnessCheck[]> {
   try {
     return await checkWitness(toWitness(loadConfig(undefined, true).peers));
-  } catch {
+  } catch (error) {
+    if (!(error instanceof ControlError)) throw error;
     return [];
   }
 }
@@ -224,8 +228,7 @@ export function checkMemoryProtection(protection: MemoryProtection | undefined):
   ].filter((gap) => gap !== false);
   if (gaps.length === 0 && !protection.isWritebackProtected) {
     const finding =
-      'the host may stall when memory runs out: the dirty limit of an attached device has been changed, ' +
-      'or vm.watermark_boost_factor is not 0';
+      'the host may stall when memory runs out: the dirty limit of an attached device has been changed';
     return { name, verdict: 'warn', finding, remedy: 'systemctl restart dmiod' };
   }
   if (gaps.length === 0) {
@@ -268,9 +271,38 @@ function checkRlimit(name: string, row: string, minimum: number, remedy: string)
   );
 }
 
+/**
+ * Warns if the kernel boosts its watermarks, which can deadlock a host with an attached device
+ * (systemd/dmiod.sysctl).
+ * @param factor the value of vm.watermark_boost_factor, or undefined on kernels before 5.0, which never boost
+ */
+export function checkWatermarkBoost(factor: string | undefined): readonly HostCheck[] {
+  if (factor === undefined) return [];
+  const name = 'watermark boost';
+  const setting = `vm.watermark_boost_factor is ${factor}`;
+  if (factor === '0') return [makeCheck(name, 'ok', setting, null)];
+  const finding = `${setting}, so a host with an attached device can deadlock when memory runs out`;
+  const remedy =
+    'keep the value 0 in /etc/sysctl.d for the next boot, and run: sysctl vm.watermark_boost_factor=0';
+  return [makeCheck(name, 'warn', finding, remedy)];
+}
+
+function checkMonitor(): HostCheck {
+  const unit = 'dmiod-monitor.service';
+  const isEnabled = runProgramSync('systemctl', ['--quiet', 'is-enabled', unit]).code === 0;
+  if (isEnabled) return makeCheck('monitor', 'ok', `${unit} is enabled`, null);
+  const finding = `${unit} is not enabled, so dmiod sends no alert when a disk fails`;
+  const remedy = `set a destination in /etc/dmiod/monitor, and run: systemctl enable --now ${unit}`;
+  return makeCheck('monitor', 'warn', finding, remedy);
+}
+
+function isSystemdRunning(): boolean {
+  return existsSync('/run/systemd/system');
+}
+
 /** Warns if systemd is not running, because something else must then restart the daemon. */
 function checkSystemd(): HostCheck {
-  if (existsSync('/run/systemd/system')) return makeCheck('systemd', 'ok', 'running', null);
+  if (isSystemdRunning()) return makeCheck('systemd', 'ok', 'running', null);
   return makeCheck(
     'systemd',
     'warn',

@@ -162,11 +162,8 @@ function addConditions(page: Page, { name, conditions }: DeviceStatus): void {
     'gauge',
     'Always 1; one series for each condition that dmio status reports.',
   );
-  for (const { code, severity, leg, peer, filesystem } of conditions)
-    metric.add(
-      formatLabels({ device: name, code, severity, subject: leg ?? peer ?? filesystem ?? '' }),
-      1,
-    );
+  for (const { code, severity, leg, peer } of conditions)
+    metric.add(formatLabels({ device: name, code, severity, subject: leg ?? peer ?? '' }), 1);
 }
 
 function addBitmap(page: Page, { name, bitmap }: DeviceStatus): void {

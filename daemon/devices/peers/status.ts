@@ -177,7 +177,6 @@ const condition = fields<Condition>({
   severity: z.enum(['critical', 'warning', 'info']).catch('warning'),
   leg: text.nullable(),
   peer: text.nullable().optional(),
-  filesystem: text.optional(),
   message: text,
   action: text.nullable(),
   command: text.nullable(),

@@ -30,7 +30,7 @@ export function createMountFilter(sysfsDir: string): (mount: Mount) => boolean {
 }
 
 /** Returns a test for the mounts of exactly the devices with these directories in sysfs. */
-export function matchMounts(dirs: readonly string[]): (mount: Mount) => boolean {
+function matchMounts(dirs: readonly string[]): (mount: Mount) => boolean {
   const numbers = dirs.map((dir) => tryReadFile(join(dir, 'dev')));
   const paths = dirs.map(toDevicePath);
   return ({ device, source }) => numbers.includes(device) || paths.includes(source);
@@ -44,7 +44,7 @@ function findMounts(dirs: readonly string[], root: string): readonly DiskMount[]
 }
 
 /** Returns the directories in sysfs of a disk, its partitions, and the devices that are stacked on them. */
-export function listWithHolders(sysfsDir: string): readonly string[] {
+function listWithHolders(sysfsDir: string): readonly string[] {
   return listWithPartitions(sysfsDir).flatMap((dir) => [
     dir,
     ...tryReadDir(join(dir, 'holders')).flatMap((name) =>
@@ -79,7 +79,7 @@ function listWithPartitions(sysfsDir: string): readonly string[] {
 }
 
 /** Returns the path of a device in /dev or /dev/mapper. */
-export function toDevicePath(sysfsDir: string): string {
+function toDevicePath(sysfsDir: string): string {
   return toMapperPath(sysfsDir) ?? `/dev/${basename(sysfsDir)}`;
 }
 

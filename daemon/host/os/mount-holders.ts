@@ -50,10 +50,10 @@ export function findMountHolders(sysfsDir: string): MountHolders {
   });
   return {
     inOtherNamespaces: keeping.flatMap(({ pids, files }) => [
-      ...pids.map((pid) => describeProcess(pid)),
+      ...pids.map(describeProcess),
       ...files,
     ]),
-    withOpenFiles: users.map((pid) => describeProcess(pid)),
+    withOpenFiles: users.map(describeProcess),
   };
 }
 
@@ -140,7 +140,7 @@ function readMountId(path: string): string | undefined {
   }
 }
 
-/** Returns a description such as "process 412 (nginx)". `root` is the directory that contains /proc. */
-export function describeProcess(pid: string, root = '/'): string {
-  return `process ${pid} (${tryReadFile(join(root, 'proc', pid, 'comm')) ?? 'exited'})`;
+/** Returns a description such as "process 412 (nginx)". */
+function describeProcess(pid: string): string {
+  return `process ${pid} (${tryReadFile(`/proc/${pid}/comm`) ?? 'exited'})`;
 }

@@ -24,8 +24,6 @@ export interface Mount {
   readonly isMountReadOnly: boolean;
   /** The flag of the filesystem, which all of its mounts share. */
   readonly isFilesystemReadOnly: boolean;
-  /** Set if ext4 or XFS was mounted without replaying its journal. */
-  readonly skipsRecovery?: boolean;
 }
 
 /**
@@ -48,9 +46,6 @@ export function parseMounts(text: string): readonly Mount[] {
     const flags = {
       isMountReadOnly: mountOptions.split(',').includes('ro'),
       isFilesystemReadOnly: options.split(',').includes('ro'),
-      ...(options.split(',').some((option) => ['norecovery', 'noload'].includes(option)) && {
-        skipsRecovery: true,
-      }),
     };
     return [{ id, parentId, peerGroup, master, device, root, mountPoint, type, source, ...flags }];
   });

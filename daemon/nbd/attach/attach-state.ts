@@ -4,8 +4,6 @@
  * devices when the daemon stops or crashes, and the daemon uses the file to reconnect them when it
  * starts again. The file is valid only for the boot in which it was written.
  */
-import { existsSync } from 'node:fs';
-import { copyFile, rename, rm } from 'node:fs/promises';
 import { join } from 'node:path';
 import * as z from 'zod';
 import { readVolatileJson, writeVolatileJson } from '../../host/os/state-reader.ts';
@@ -66,13 +64,6 @@ export function writeAttachState(
   attached: readonly AttachedDevice[],
 ): void {
   writeVolatileJson(path, attached.length === 0 ? null : { format: 1, bootId, attached });
-}
-
-/** Replaces the file `to` atomically with the file `from`, or removes it if `from` does not exist. */
-export async function copyAttachState(from: string, to: string): Promise<void> {
-  if (!existsSync(from)) return rm(to, { force: true });
-  await copyFile(from, `${to}.new`);
-  await rename(`${to}.new`, to);
 }
 
 /**

@@ -1,94 +1,78 @@
 /**
  * Implements `dmio attach` and `dmio detach`. An attachment connects a device of this daemon to the
  * kernel's nbd driver, so that the device appears as /dev/nbdN. Throughout this file, "device" and
- * `name` refer to the dmiod device, "nbd device" means /dev/nbdN, and `index` is that N.
+ * `name` refer to the dmiod device, "nbd device" means /dev/nbdN, and `index` is that N. A name can also
+ * be that of a snapshot, DEVICE@SNAPSHOT. Each name has at most one attachment.
  *
- * The system's nbd-client program makes the first connection. From then on, a `Reconnector`
- * (reconnector.ts) replaces any connection that dies. Attachments are recorded in a state file
- * (attach-state.ts), so that the next daemon can reconnect them after a restart or crash.
+ * The system's nbd-client program makes the first connection (connect.ts). From then on, a `Reconnector`
+ * replaces any connection that dies. The attachments are recorded in attached.json (attach-state.ts).
+ * The kernel keeps an nbd device and queues its I/O while no daemon runs, so the next daemon reads that
+ * file and reconnects.
  *
- * A managed attachment is one that `dmio attach` made. A manual attachment is one that a user made
- * by running nbd-client directly. The daemon reports manual attachments, but never reconnects,
- * resizes or detaches them.
+ * Another program can disconnect an nbd device at any time. sysfs shows the PID of the nbd-client that has
+ * connected it, so an attachment is "gone" when that PID differs from the recorded one. Queries leave
+ * out such an attachment, and change nothing. `forgetGone` removes it.
+ *
+ * A user can also run nbd-client directly. The daemon reports such a manual attachment (manual.ts), but
+ * never reconnects, resizes or detaches it.
  */
-import { access, open } from 'node:fs/promises';
-import { constants, mkdtempSync, rmSync } from 'node:fs';
 import { dirname, join } from 'node:path';
+import { assert } from '../../../core/base/assert.ts';
 import { errnoName, ERRNO } from '../../../core/base/errno.ts';
 import type { Log } from '../../../core/base/ports.ts';
 import type { AttachmentProblem } from '../../../core/control/conditions.ts';
 import { ControlError } from '../../../core/control/error.ts';
-import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { splitSnapshotName } from '../../../core/control/name.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { snapshotError } from '../../../core/control/snapshots.ts';
-import type { AttachedReport, AttachReport, DetachReport } from '../../../core/control/status.ts';
+import type {
+  AttachedReport,
+  AttachReport,
+  DetachReport,
+  MountPoint,
+} from '../../../core/control/status.ts';
 import type { ExportTable } from '../../../core/export/export-table.ts';
 import type { ServedExport } from '../../../core/export/served-export.ts';
-import type { NbdServer } from '../server/server.ts';
-import { getErrorCode, describeError } from '../../host/os/system-error.ts';
-import { makeDirectory } from '../../host/os/filesystem.ts';
-import { SerialQueue } from '../../host/os/timing.ts';
-import { inheritQueueSettings, isWritebackProtected, protectWriteback } from './queue.ts';
-import { Reconnector } from './reconnector.ts';
-import { parseNbdIndex, nbdPath, type NbdSysfs } from './nbd-sysfs.ts';
+import { setExemptFromFinalKill } from '../../host/os/final-kill.ts';
+import { describeError } from '../../host/os/system-error.ts';
+import { readAttachState, writeAttachState, type AttachedDevice } from './attach-state.ts';
 import {
-  buildConnectArgs,
-  hasCapSysAdmin,
-  runNbdClient,
-  NO_NBD_CLIENT,
-  NO_CAP_SYS_ADMIN,
-} from './nbd-client.ts';
-import type { NbdReconfigure } from './netlink.ts';
-import { describeMissingDriver } from './no-driver.ts';
+  connectNbdDevice,
+  disconnectNbdDevice,
+  openExclusively,
+  prepareHost,
+  type ConnectContext,
+} from './connect.ts';
 import { takeEarlierError } from './earlier-error.ts';
 import { IoErrors } from './io-errors.ts';
-import { FilesystemChecker } from './filesystems.ts';
-import { formatReattachCommand } from './recovery.ts';
+import { findManualAttachments, formatManualAttachment, type ManualAttachment } from './manual.ts';
+import { nbdPath, parseNbdIndex } from './nbd-sysfs.ts';
+import type { NbdReconfigure } from './netlink.ts';
+import { inheritQueueSettings, isWritebackProtected, protectWriteback } from './queue.ts';
+import { Reconnector } from './reconnector.ts';
 import {
-  copyAttachState,
-  DEFAULT_DEAD_CONN_SECONDS,
-  DEFAULT_TIMEOUT_SECONDS,
-  readAttachState,
-  writeAttachState,
-  type AttachedDevice,
-} from './attach-state.ts';
-import {
-  markConnecting,
-  publishAttachment,
-  settleUdev,
-  unmarkConnecting,
-  withdrawAttachment,
-} from './udev.ts';
-import { setExemptFromFinalKill } from '../../host/os/final-kill.ts';
-import { findProgram, runProgram } from '../../host/os/programs.ts';
-import type { MountPoint } from '../../../core/control/status.ts';
+  checkLimits,
+  formatAttachCommand,
+  parseRequestedIndex,
+  type AttachRequest,
+} from './request.ts';
+import { markConnecting, publishAttachment, unmarkConnecting, withdrawAttachment } from './udev.ts';
 
 /**
- * The kernel accepts no block size above the page size. An export with larger blocks still works,
- * because the server handles unaligned requests.
+ * The lowest N of a /dev/nbdN that is chosen automatically. Other tools and their instructions
+ * assume that the low numbers are free, and `qemu-nbd -d /dev/nbd0` disconnects whatever is there.
  */
-const MAX_BLOCK_BYTES = 4096;
-/**
- * The timeout for nbd-client and modprobe. It is generous because the kernel scans the partition
- * table before nbd-client exits.
- */
-const CLIENT_TIMEOUT_MS = 30_000;
-const CONNECT_ATTEMPTS = 3;
+const FIRST_INDEX = 100;
+/** The time that dmiod-attach@NAME.service gets to attach a device that has just started. */
+const BOOT_ATTACH_MS = 30_000;
 
-export interface AttachmentsOptions {
-  readonly server: NbdServer;
+export interface AttachmentsOptions extends ConnectContext {
   readonly exports: ExportTable;
-  readonly sysfs: NbdSysfs;
   readonly log: Log;
-  /** An existing directory in which temporary sockets for nbd-client are created. */
-  readonly socketDir: string;
-  /** The path of the state file. */
+  /** The path of attached.json. */
   readonly statePath: string;
-  /**
-   * The path of a copy of the state file in the state directory, or null for none. The copy is
-   * shared with 1.0.0-rc.1 and with a daemon that is started manually. It may fail to be read or written.
-   */
-  readonly copyPath: string | null;
+  /** Returns the names of the devices that the host attaches at boot. */
+  listBootAttachments(): Promise<readonly string[]>;
   /** Reconfigures a connected /dev/nbdN through netlink. Returns 0 or an errno. */
   reconfigure(change: NbdReconfigure): number;
   /** Called when another program has disconnected `nbd`, the /dev/nbdN of the device `name`. */
@@ -97,7 +81,7 @@ export interface AttachmentsOptions {
   onFailedIo(name: string, nbd: string): void;
 }
 
-/** The paths of the nbd devices that were resized, and a warning for each one that could not be. */
+/** The path of the nbd device if it was resized, or a warning if it could not be. */
 interface ResizeResult {
   readonly attached: readonly string[];
   readonly warnings: readonly string[];
@@ -106,86 +90,54 @@ interface ResizeResult {
 /** Manages all attachments of the daemon. */
 export class Attachments {
   private readonly options: AttachmentsOptions;
-  /** The managed attachments, by index. */
-  private readonly reconnectors = new Map<number, Reconnector>();
-  private readonly reserved = new Set<number>();
+  /** One entry for each attachment, by name. */
+  private readonly reconnectors = new Map<string, Reconnector>();
+  /** The attaches in progress, by name. */
   private readonly attaching = new Map<string, Promise<unknown>>();
+  /** The indexes that those attaches have chosen. */
+  private readonly reserved = new Set<number>();
+  /** The names that this daemon has had attached, or has failed to attach. */
+  private readonly attempted = new Set<string>();
   private readonly ioErrors: IoErrors;
-  private readonly filesystems: FilesystemChecker;
-  private readonly copyWrites = new SerialQueue();
   private isStopped = false;
 
   constructor(options: AttachmentsOptions) {
     this.options = options;
     const { statePath, sysfs, log } = options;
-    this.filesystems = new FilesystemChecker(sysfs);
     this.ioErrors = new IoErrors({
       path: join(dirname(statePath), 'attached-io.json'),
       sysfs,
       log,
-      formatRecovery: (attached) => this.formatRecovery(attached),
+      formatRecovery: (attached) => this.formatAttachCommand(attached),
       onFailedIo: ({ name, index }) => {
-        // A snapshot has no status of its own, and its loss is a condition of the device already.
+        // A snapshot has no status of its own, and the status of its device reports a dropped snapshot.
         if (splitSnapshotName(name).snapshot === null) options.onFailedIo(name, nbdPath(index));
       },
     });
   }
 
+  // The start and the stop of the daemon.
+
   /**
    * Loads the attachments that the previous daemon left during this boot, without reconnecting them
    * yet. Call this before starting the devices, so that a device counts as in use even while its
    * nbd device is still waiting to be reconnected.
+   * @throws ControlError with code `io` if attached.json cannot be read
    */
   loadState(): void {
     const { statePath, sysfs, log } = this.options;
     const recorded = readAttachState(statePath, sysfs.bootId);
-    const all = [
-      ...recorded,
-      ...this.readCopy().filter((copied) => !recorded.some(({ index }) => index === copied.index)),
-    ];
-    this.ioErrors.load(all);
-    for (const attached of all) {
-      log.info(
-        { device: attached.name, nbd: nbdPath(attached.index) },
-        'restoring an existing attachment',
-      );
+    this.ioErrors.load(recorded);
+    for (const attached of recorded) {
+      const { name, index } = attached;
+      log.info({ device: name, nbd: nbdPath(index) }, 'restoring an existing attachment');
       this.track(attached);
-      // An older version may have made the attachment.
-      if (sysfs.readPid(attached.index) === attached.pid) {
-        protectWriteback(attached.index).catch((error: unknown) => {
-          log.warn(
-            { device: attached.name, why: describeError(error) },
-            'cannot protect writeback against a shortage of memory',
-          );
-        });
-      }
-    }
-  }
-
-  /**
-   * Writes the state file and its copy again if another program has deleted one of them. Without either file,
-   * the next daemon would not reconnect the attachments.
-   * @throws the error from the filesystem if the runtime directory cannot be created
-   */
-  async restoreIfDeleted(): Promise<void> {
-    const { statePath, copyPath } = this.options;
-    if (this.reconnectors.size === 0) return;
-    await this.copyWrites.drain();
-    const paths = copyPath === null ? [statePath] : [statePath, copyPath];
-    const errors = await Promise.all(paths.map((path) => access(path).catch(getErrorCode)));
-    if (!errors.includes('ENOENT') || this.isStopped) return;
-    makeDirectory(dirname(statePath));
-    this.saveState();
-  }
-
-  /** Returns the attachments in the copy of the state file that the kernel still has, if it is readable. */
-  private readCopy(): readonly AttachedDevice[] {
-    const { copyPath, sysfs } = this.options;
-    try {
-      const copied = copyPath === null ? [] : readAttachState(copyPath, sysfs.bootId);
-      return copied.filter(({ index, pid }) => sysfs.readPid(index) === pid);
-    } catch {
-      return [];
+      this.attempted.add(name);
+      if (this.isGone(attached)) continue;
+      // The previous daemon may have crashed before it could set the limit.
+      protectWriteback(index).catch((error: unknown) => {
+        log.warn({ device: name, why: describeError(error) }, 'cannot limit the dirty pages');
+      });
     }
   }
 
@@ -203,8 +155,8 @@ export class Attachments {
   }
 
   /**
-   * Stops making new connections, at shutdown. The nbd devices stay attached and recorded in the
-   * state file, and the kernel waits for the next daemon.
+   * Stops making new connections, at shutdown. The nbd devices stay attached and recorded, and the
+   * kernel waits for the next daemon.
    */
   stop(): void {
     this.isStopped = true;
@@ -214,188 +166,84 @@ export class Attachments {
     }
   }
 
-  /** Handles an error reply to the client `peer`, which matters if that is an attached /dev/nbdN. */
-  onErrorReply(peer: string): void {
-    const reconnector = this.reconnectors.get(parseNbdIndex(peer) ?? -1);
-    if (reconnector !== undefined) this.ioErrors.recordFailure(reconnector.attached);
-  }
-
-  /** Returns why applications may be unable to use the device `name` on this host. */
-  async listProblems(name: string): Promise<readonly AttachmentProblem[]> {
-    const [attached] = this.pruneAndListManaged(name);
-    const reconnector = attached && this.reconnectors.get(attached.index);
-    const recovery = this.ioErrors.findRecovery(name);
-    if (reconnector === undefined)
-      return recovery === null ? [] : [{ kind: 'io-errors', command: recovery }];
-    // The attach follows unconditionally, because a detach that reports lost writes exits with 1.
-    const detach = `dmio detach ${shellQuote(name)} --unmount; `;
-    if (recovery !== null) return [{ kind: 'io-errors', command: detach + recovery }];
-    if (reconnector.hasConnection && !reconnector.isDisconnected)
-      return this.filesystems.listProblems(
-        reconnector.attached.index,
-        this.ioErrors.getWatchedSinceMs(name),
-      );
-    if (reconnector.isReconnectExpected) return [{ kind: 'reconnecting', command: null }];
-    return [{ kind: 'disconnected', command: detach + this.formatRecovery(reconnector.attached) }];
-  }
-
-  private formatRecovery(attached: AttachedDevice): string {
-    const { sysfs } = this.options;
-    const { index } = attached;
-    return formatReattachCommand(
-      attached,
-      sysfs.isReadOnly(index),
-      sysfs.readMountTable(index) ?? [],
-      sysfs.listFstabPaths(),
-    );
-  }
-
-  /** Clears the warnings about the I/O errors of a device and about its failed filesystems. */
-  async acknowledge(name: string): Promise<void> {
-    for (const { index } of this.pruneAndListManaged(name))
-      await this.filesystems.acknowledge(index);
-    this.forgetIoErrors(name);
-  }
-
-  /** Forgets the I/O errors of a device, because the operator has dealt with them or removed the device. */
-  forgetIoErrors(name: string): void {
-    this.ioErrors.forget(name);
-    for (const { index } of this.pruneAndListManaged(name)) this.reconnectors.get(index)?.checkIo();
-  }
-
-  listNbdPaths(name: string): readonly string[] {
-    return this.pruneAndListManaged(name).map(({ index }) => nbdPath(index));
-  }
-
-  /** Returns the managed attachments of a device and of its snapshots. */
-  listUsers(name: string): readonly (AttachedDevice & { readonly path: string })[] {
-    return this.pruneAndListManaged()
-      .filter((attached) => splitSnapshotName(attached.name).device === name)
-      .map((attached) => ({ ...attached, path: nbdPath(attached.index) }));
-  }
-
-  /** Returns the names of the devices that are attached for writing. */
-  listWritableDevices(): readonly string[] {
-    const { sysfs } = this.options;
-    return [...this.reconnectors.values()]
-      .map(({ attached }) => attached)
-      .filter(({ index, pid }) => sysfs.readPid(index) === pid && !sysfs.isReadOnly(index))
-      .map(({ name }) => name);
-  }
-
-  /** Returns false if an attachment lacks a kernel setting that it needs when memory runs out (queue.ts). */
-  isWritebackProtected(): boolean {
-    return this.pruneAndListManaged().every(({ index }) => isWritebackProtected(index));
-  }
-
-  findWritableNbdPath(name: string): string | undefined {
-    const { sysfs } = this.options;
-    const found = this.pruneAndListManaged(name).find(({ index }) => !sysfs.isReadOnly(index));
-    return found === undefined ? undefined : nbdPath(found.index);
-  }
-
-  listMounts(name: string): readonly MountPoint[] {
-    return this.pruneAndListManaged(name).flatMap(({ index }) =>
-      this.options.sysfs.listMounts(index).map((mount) => ({ device: nbdPath(index), ...mount })),
-    );
-  }
-
-  /**
-   * Sets the size of the device's managed nbd devices after the device has grown, and saves the new
-   * size in the state file. The kernel announces the new size with a udev event. A failure is
-   * returned as a warning.
-   */
-  propagateSize(name: string, sizeBytes: number): ResizeResult {
-    const attached: string[] = [];
-    const warnings: string[] = [];
-    for (const { index } of this.pruneAndListManaged(name)) {
-      const errno = this.reconnectors.get(index)?.setSize(sizeBytes);
-      const device = nbdPath(index);
-      if (errno === ERRNO.OK) attached.push(device);
-      else if (errno !== undefined) {
-        warnings.push(
-          `cannot resize ${device}: netlink returned ${errnoName(errno)}. Detach ` +
-            'the device and attach it again to apply the new size',
-        );
-      }
-    }
-    return { attached, warnings };
-  }
-
-  report(): AttachedReport {
-    const { sysfs, server } = this.options;
-    const managed = this.pruneAndListManaged().map(({ index, name }) => {
-      return {
-        index,
-        name,
-        connections: server.countConnectionsFrom(nbdPath(index)),
-        byHand: false,
-      };
-    });
-    const manual = this.listManual().map((entry) => ({ ...entry, byHand: true }));
-    const all = [...managed, ...manual].sort((a, b) => a.index - b.index);
-    return {
-      attached: all.map(({ index, ...entry }) => ({
-        ...entry,
-        device: nbdPath(index),
-        sizeBytes: sysfs.readSizeBytes(index),
-        mounts: sysfs.listMounts(index).map(({ path }) => path),
-      })),
-    };
-  }
+  // Attaching.
 
   /**
    * Attaches a device as the requested /dev/nbdN, or as the first free one from `FIRST_INDEX` on,
    * and loads the nbd kernel module if necessary. Succeeds without a change if the device is
-   * already attached as requested. The report has a warning if the attachment will not survive a
-   * restart of the daemon.
+   * already attached as requested.
    * @throws ControlError with code `exists` if the device is attached differently or manually; with
    *   code `no-device` if the device does not exist; with code `busy` if the requested nbd device
-   *   is in use; with code `bad-argument` for an
-   *   invalid request; with code `unsupported` if the host cannot attach devices; or `io` if
-   *   nbd-client fails.
+   *   is in use; with code `bad-argument` for an invalid request; with code `unsupported` if the host
+   *   cannot attach devices; with code `io` if nbd-client fails or the attachment cannot be recorded
    */
   async attach(request: AttachRequest): Promise<AttachReport> {
     const { name } = request;
-    const exported = this.options.exports.list().find((entry) => entry.name === name);
-    if (exported === undefined) {
-      const { device, snapshot } = splitSnapshotName(name);
-      if (snapshot === null)
-        throw new ControlError('no-device', `device ${name} does not exist or is not running`);
-      throw snapshotError(`attach ${name}`, device, { code: 'not-found', checkpoint: snapshot });
-    }
-    const requestedIndex = parseRequestedIndex(request.device);
-    validateAttachRequest(request);
     // dmiod-attach@.service and an operator may both attach a device as soon as it has started.
-    const earlier = this.attaching.get(name);
-    if (earlier !== undefined)
-      return Promise.allSettled([earlier]).then(() => this.attach(request));
-    const existing = this.pruneAndListManaged().find((attached) => attached.name === name);
+    while (this.attaching.has(name)) await Promise.allSettled([this.attaching.get(name)]);
+    const attach = this.attachAlone(request).finally(() => {
+      this.attaching.delete(name);
+      this.attempted.add(name);
+    });
+    this.attaching.set(name, attach);
+    return attach;
+  }
+
+  /** Implements `attach`, while no other attach of the same name is in progress. */
+  private async attachAlone(request: AttachRequest): Promise<AttachReport> {
+    const { name } = request;
+    const exported = this.getExport(name);
+    const requestedIndex = parseRequestedIndex(request);
+    checkLimits(request);
+    this.forgetGone();
+    const existing = this.reconnectors.get(name);
     if (existing !== undefined) {
-      const isReadOnly = request.readOnly === true || exported.readOnly;
-      return this.confirmAttached(existing, requestedIndex, isReadOnly);
+      const wantsReadOnly = request.readOnly === true || exported.readOnly;
+      this.checkAttachedAsRequested(existing, requestedIndex, wantsReadOnly);
+      return { device: nbdPath(existing.attached.index), name, warning: null };
     }
-    this.rejectIfManuallyAttached((entry) => entry.name === name);
-    const attached = this.checkHostSupport(request)
-      .then(() => this.attachAs(this.reserve(requestedIndex), exported, request))
-      .finally(() => this.attaching.delete(name));
-    this.attaching.set(name, attached);
-    return attached;
+    this.checkNotManual((manual) => manual.name === name);
+    await prepareHost(this.options.sysfs, request);
+    const index = this.reserveIndex(requestedIndex);
+    try {
+      markConnecting(index, name);
+      const attached = await connectNbdDevice(this.options, index, exported, request, (byRequest) =>
+        this.findByIndex(index)?.onConnectionClosed(byRequest),
+      );
+      const timeoutWarning = this.applyTimeouts(attached);
+      await this.record(attached);
+      const lossWarning = await this.clearEarlierErrors(attached);
+      const setupWarning = await finishSetup(attached, request);
+      const warning = lossWarning ?? timeoutWarning ?? setupWarning;
+      return { device: nbdPath(index), name, warning };
+    } finally {
+      this.reserved.delete(index);
+      unmarkConnecting(index);
+    }
+  }
+
+  private getExport(name: string): ServedExport {
+    const exported = this.options.exports.list().find((entry) => entry.name === name);
+    if (exported !== undefined) return exported;
+    const { device, snapshot } = splitSnapshotName(name);
+    if (snapshot === null)
+      throw new ControlError('no-device', `device ${name} does not exist or is not running`);
+    throw snapshotError(`attach ${name}`, device, { code: 'not-found', checkpoint: snapshot });
   }
 
   /**
-   * Returns the report for a device that is already attached. A device is never attached twice,
+   * Checks that an existing attachment satisfies a repeated request. A device is never attached twice,
    * because the two nbd devices would have separate page caches, which would not be coherent.
    * @throws ControlError with code `exists` if the attachment has another index or access mode,
    *   or `busy` if it is disconnected but still open
    */
-  private confirmAttached(
-    { index, name }: AttachedDevice,
+  private checkAttachedAsRequested(
+    { attached: { index, name }, isDisconnected }: Reconnector,
     requestedIndex: number | undefined,
     wantsReadOnly: boolean,
-  ): AttachReport {
+  ): void {
     const device = nbdPath(index);
-    if (this.reconnectors.get(index)?.isDisconnected === true) {
+    if (isDisconnected) {
       throw new ControlError(
         'busy',
         `cannot attach ${name}: another program disconnected ${device}, which is still in use. ` +
@@ -403,9 +251,7 @@ export class Attachments {
       );
     }
     const isReadOnly = this.options.sysfs.isReadOnly(index);
-    if ((requestedIndex ?? index) === index && isReadOnly === wantsReadOnly) {
-      return { device, name, warning: null };
-    }
+    if ((requestedIndex ?? index) === index && isReadOnly === wantsReadOnly) return;
     throw new ControlError(
       'exists',
       `device ${name} is already attached ${isReadOnly ? 'read-only' : 'read-write'} as ` +
@@ -413,274 +259,27 @@ export class Attachments {
     );
   }
 
-  /**
-   * Connects the nbd device `index`, sets its timeouts, creates its `Reconnector`, saves the
-   * state file and waits for udev and LVM. If the state file cannot be saved, the attach is undone.
-   * If a later step fails, the attach still succeeds with a warning. The caller
-   * has reserved `index`, and this method always releases the reservation.
-   */
-  private async attachAs(
-    index: number,
-    exported: ServedExport,
-    request: AttachRequest,
-  ): Promise<AttachReport> {
-    const { name } = exported;
-    try {
-      markConnecting(index, name);
-      const attached = await this.connect(index, exported, request);
-      const timeoutWarning = this.applyTimeouts(attached);
-      this.track(attached);
-      const saveError = this.saveState();
-      if (saveError !== null) {
-        await this.disconnect(attached);
-        throw new ControlError(
-          'io',
-          `cannot attach ${name}, because it would not survive a restart of the daemon: ${saveError}`,
-        );
-      }
-      const { log } = this.options;
-      log.info({ device: name, nbd: nbdPath(index), connections: request.connections }, 'attached');
-      const isReadOnly = this.options.sysfs.isReadOnly(index);
-      const lossWarning = isReadOnly ? null : await takeEarlierError(nbdPath(index));
-      if (lossWarning !== null) log.warn({ device: name }, lossWarning);
-      this.forgetIoErrors(name);
-      const tuned = Promise.all([
-        inheritQueueSettings(index, request.disks ?? []),
-        protectWriteback(index),
-      ]);
-      const queueWarning = await tuned.then(
-        () => null,
-        (error: unknown) => `cannot tune the queue of ${nbdPath(index)}: ${describeError(error)}`,
-      );
-      const linkWarning = await publishAttachment(attached, request.mirrorUuid ?? null).then(
-        (isReady) =>
-          isReady
-            ? null
-            : `udev or LVM is still busy, so the partitions and volumes of ${name} may appear later`,
-        (error: unknown) => `cannot create /dev/dmiod/${name}: ${describeError(error)}`,
-      );
-      return {
-        device: nbdPath(index),
-        name,
-        warning: lossWarning ?? timeoutWarning ?? linkWarning ?? queueWarning,
-      };
-    } finally {
-      this.reserved.delete(index);
-      unmarkConnecting(index);
-    }
-  }
-
-  /**
-   * Flushes and detaches `target`, which is either a /dev/nbdN path or a device name. A name
-   * detaches all of that device's managed attachments. With `force`, the nbd device is disconnected
-   * without a flush even if it is in use, which makes its I/O fail.
-   * @throws ControlError with code `no-device` if the target is not attached, `exists` if it was
-   *   attached manually, `busy` if it is in use, or `io` if opening, flushing or disconnecting
-   *   fails.
-   */
-  async detach(target: string, force = false): Promise<DetachReport> {
-    const index = target.startsWith('/') ? parseNbdIndex(target) : undefined;
-    const found = this.pruneAndListManaged().filter((attached) =>
-      target.startsWith('/') ? attached.index === index : attached.name === target,
-    );
-    if (found.length === 0) {
-      this.rejectIfManuallyAttached((entry) => entry.index === index || entry.name === target);
-      throw new ControlError('no-device', this.formatNotAttached(target));
-    }
-    if (!force) for (const attached of found) this.rejectIfInUse(attached.index);
-    for (const attached of found) await (force ? this.cutOff(attached) : this.detachOne(attached));
-    return { detached: found.map((attached) => nbdPath(attached.index)) };
-  }
-
-  private formatNotAttached(target: string): string {
-    if (target.startsWith('/')) return `${target} is not attached to a device of this daemon`;
-    const isKnown = this.options.exports.list().some(({ name }) => name === target);
-    return isKnown
-      ? `device ${target} is not attached`
-      : `device ${target} does not exist or is not running`;
-  }
-
-  /**
-   * Disconnects the device's managed nbd devices without flushing them, even if they are in use,
-   * which makes their I/O fail. Used when a device is removed by force.
-   */
-  async forceDetach(name: string): Promise<void> {
-    for (const { path: _, ...attached } of this.listUsers(name)) await this.cutOff(attached);
-  }
-
-  /** Like `forceDetach`, for a device that will never start again. The status then reports the failed I/O. */
-  async failIo(name: string): Promise<void> {
-    for (const attached of this.pruneAndListManaged(name)) {
-      this.ioErrors.recordFailure(attached);
-      await this.cutOff(attached);
-    }
-  }
-
-  private async cutOff(attached: AttachedDevice): Promise<void> {
-    await this.disconnect(attached);
-    await withdrawAttachment(attached);
-  }
-
-  /**
-   * Returns the managed attachments that are still connected. As a side effect, forgets each
-   * attachment whose nbd device another process has disconnected or reconnected: reports the
-   * disconnect, stops its `Reconnector`, and removes it from the state file and from /dev/dmiod.
-   * @param name limits all this to one device, because each attachment costs a read from sysfs
-   */
-  private pruneAndListManaged(name?: string): readonly AttachedDevice[] {
-    const { sysfs } = this.options;
-    const select = (): readonly Reconnector[] =>
-      [...this.reconnectors.values()].filter(
-        ({ attached }) => attached.name === (name ?? attached.name),
-      );
-    for (const reconnector of select()) {
-      const { index } = reconnector.attached;
-      if (sysfs.readPid(index) === reconnector.attached.pid) continue;
-      reconnector.reportDisconnect();
-      reconnector.stop();
-      this.reconnectors.delete(index);
-      this.saveState();
-      withdrawAttachment(reconnector.attached).catch(() => undefined);
-    }
-    return select().map(({ attached }) => attached);
-  }
-
-  private listManual(): readonly ManualAttachment[] {
-    const isKnown = (index: number): boolean =>
-      this.reconnectors.has(index) || this.reserved.has(index);
-    return findManualAttachments(this.options.sysfs, this.options.server, isKnown);
-  }
-
-  private rejectIfManuallyAttached(predicate: (entry: ManualAttachment) => boolean): void {
-    const entry = this.listManual().find(predicate);
-    if (entry !== undefined) throw new ControlError('exists', formatManualAttachment(entry));
-  }
-
-  private track(attached: AttachedDevice): Reconnector {
-    const reconnector = new Reconnector(attached, {
-      ...this.options,
-      ioErrors: this.ioErrors,
-      onChange: () => void this.saveState(),
-      onGone: () => void this.pruneAndListManaged(),
-    });
-    this.reconnectors.set(attached.index, reconnector);
-    this.updateFinalKillExemption();
-    if (this.isStopped) reconnector.stop();
-    return reconnector;
-  }
-
-  /** Without attachments, the daemon must get the signal, so that it stops its mirrors cleanly. */
-  private updateFinalKillExemption(): void {
-    try {
-      setExemptFromFinalKill(this.reconnectors.size > 0);
-    } catch (error) {
-      this.options.log.warn({ why: describeError(error) }, 'cannot prepare for a forced shutdown');
-    }
-  }
-
-  /** Writes the state file, and later its copy. Logs and returns a failure of the former, or returns null. */
-  private saveState(): string | null {
-    const { statePath, copyPath, sysfs, log } = this.options;
-    const attached = [...this.reconnectors.values()].map((reconnector) => reconnector.attached);
-    this.updateFinalKillExemption();
-    try {
-      writeAttachState(statePath, sysfs.bootId, attached);
-    } catch (error) {
-      const reason = `cannot write ${statePath}: ${describeError(error)}`;
-      log.error({ reason }, 'cannot save the list of attachments');
-      return reason;
-    }
-    // The system disk may be frozen, so nothing waits for the copy.
-    if (copyPath !== null)
-      this.copyWrites.run(() => copyAttachState(statePath, copyPath)).catch(() => undefined);
-    return null;
-  }
-
-  private async checkHostSupport({ name, uri = null, readOnly }: AttachRequest): Promise<void> {
-    const { sysfs } = this.options;
-    // The driver comes first, because installing nbd-client does not help without it.
-    if (!sysfs.isLoaded) {
-      const modprobe = findProgram('modprobe');
-      if (modprobe !== undefined)
-        await runProgram(modprobe, ['nbd'], { timeoutMs: CLIENT_TIMEOUT_MS });
-      if (!sysfs.isLoaded)
-        throw new ControlError('unsupported', describeMissingDriver(name, uri, readOnly === true));
-    }
-    if (findProgram('nbd-client') === undefined) {
-      throw new ControlError('unsupported', NO_NBD_CLIENT);
-    }
-    if (!hasCapSysAdmin()) throw new ControlError('unsupported', NO_CAP_SYS_ADMIN);
+  /** @throws ControlError with code `exists` if a manual attachment matches */
+  private checkNotManual(matches: (manual: ManualAttachment) => boolean): void {
+    const manual = this.listManual().find(matches);
+    if (manual !== undefined) throw new ControlError('exists', formatManualAttachment(manual));
   }
 
   /**
    * Reserves and returns the requested index, or the first free index from `FIRST_INDEX` on. The
    * nbd device need not exist, because the kernel creates it when nbd-client connects it.
-   * @throws ControlError with code `busy` if the requested nbd device is in use.
+   * @throws ControlError with code `busy` if the requested nbd device is in use
    */
-  private reserve(requestedIndex: number | undefined): number {
-    const { sysfs } = this.options;
+  private reserveIndex(requestedIndex: number | undefined): number {
+    // An attachment that is gone may still hold an index that is free in the kernel.
+    this.forgetGone();
     const isFree = (index: number): boolean =>
-      sysfs.readPid(index) === null && !this.reserved.has(index);
+      this.options.sysfs.readPid(index) === null && !this.reserved.has(index);
     let index = requestedIndex ?? FIRST_INDEX;
     while (requestedIndex === undefined && !isFree(index)) index += 1;
     if (!isFree(index)) throw new ControlError('busy', `${nbdPath(index)} is in use`);
     this.reserved.add(index);
     return index;
-  }
-
-  /**
-   * Connects the nbd device `index` by running nbd-client, and returns the description of the
-   * attachment for the state file.
-   *
-   * nbd-client connects to a temporary private socket, which is removed afterward. The server
-   * therefore knows that every connection on that socket is the kernel's, and labels the connection
-   * with the path /dev/nbdN. When such a connection ends, a reconnect is scheduled.
-   * @throws ControlError with code `io` if nbd-client fails or leaves the nbd device unconnected.
-   */
-  private async connect(
-    index: number,
-    exported: ServedExport,
-    request: AttachRequest,
-  ): Promise<AttachedDevice> {
-    const { server, socketDir, sysfs } = this.options;
-    const dir = mkdtempSync(join(socketDir, 'attach-'));
-    const socketPath = join(dir, 'nbd');
-    const timeoutSeconds = request.timeoutSeconds ?? DEFAULT_TIMEOUT_SECONDS;
-    const { connections } = request;
-    try {
-      const listener = await server.listenInternal(socketPath, nbdPath(index), (byRequest) => {
-        this.reconnectors.get(index)?.onConnectionClosed(byRequest);
-      });
-      try {
-        await connectWithRetries(
-          buildConnectArgs({
-            index,
-            exportName: exported.name,
-            socketPath,
-            connections,
-            timeoutSeconds,
-            blockBytes: Math.min(exported.logicalBlockBytes, MAX_BLOCK_BYTES),
-            readOnly: request.readOnly === true,
-          }),
-          () => sysfs.readPid(index) === null,
-        );
-      } finally {
-        listener.close();
-      }
-    } finally {
-      rmSync(dir, { recursive: true, force: true });
-    }
-    const pid = sysfs.readPid(index);
-    if (pid === null)
-      throw new ControlError(
-        'io',
-        'nbd-client reported success, but the nbd device is not connected',
-      );
-    const deadSeconds = request.deadSeconds ?? DEFAULT_DEAD_CONN_SECONDS;
-    const sizeBytes = sysfs.readSizeBytes(index);
-    const { name, parent, snapshot } = exported;
-    const byId = parent && snapshot && { exportName: `${parent.name}@${snapshot.id}` };
-    return { index, name, ...byId, connections, timeoutSeconds, deadSeconds, sizeBytes, pid };
   }
 
   /**
@@ -699,45 +298,91 @@ export class Attachments {
     return warning;
   }
 
-  private rejectIfInUse(index: number): void {
-    const users = this.options.sysfs.listUsers(index);
-    if (users.length === 0) return;
-    throw new ControlError('busy', `${nbdPath(index)} is in use (${users.join(', ')})`);
+  /**
+   * Adds a newly connected nbd device to the attachments and to attached.json.
+   * @throws ControlError with code `io`, after disconnecting the nbd device, if the file cannot be written
+   */
+  private async record(attached: AttachedDevice): Promise<void> {
+    const { name, index, connections } = attached;
+    assert(!this.reconnectors.has(name), 'a device is attached twice');
+    this.track(attached);
+    const saveError = this.save();
+    if (saveError !== null) {
+      await this.disconnect(attached);
+      throw new ControlError(
+        'io',
+        `cannot attach ${name}, because it would not survive a restart of the daemon: ${saveError}`,
+      );
+    }
+    this.options.log.info({ device: name, nbd: nbdPath(index), connections }, 'attached');
   }
 
   /**
-   * Waits for udev to settle, flushes the nbd device, and disconnects it. During the flush and the
-   * disconnect, the nbd device is held open with O_EXCL, so that it cannot be mounted.
-   * @throws ControlError with code `busy` if the exclusive open is refused, or `io` for other
-   *   failures.
+   * Lets a new attachment start without the errors of earlier clients, which would otherwise fail its first
+   * flush (earlier-error.ts) and stay in the status. Returns a warning if those clients may have lost writes.
    */
-  private async detachOne(attached: AttachedDevice): Promise<void> {
-    const path = nbdPath(attached.index);
-    await settleUdev();
-    let file;
-    try {
-      // Open read-only, because udev rescans a disk when a writer closes it, and this disk would be
-      // gone by then.
-      file = await open(path, constants.O_RDONLY | constants.O_EXCL);
-    } catch (error) {
-      if (getErrorCode(error) !== 'EBUSY')
-        throw new ControlError('io', `cannot open ${path}: ${describeError(error)}`);
-      throw new ControlError(
-        'busy',
-        `${path} is in use: it is mounted, or held open by another device`,
-      );
+  private async clearEarlierErrors({ name, index }: AttachedDevice): Promise<string | null> {
+    const { sysfs, log } = this.options;
+    const warning = sysfs.isReadOnly(index) ? null : await takeEarlierError(nbdPath(index));
+    if (warning !== null) log.warn({ device: name }, warning);
+    this.forgetIoErrors(name);
+    return warning;
+  }
+
+  // Detaching.
+
+  /**
+   * Flushes and detaches `target`, which is either a /dev/nbdN path or a name. With `force`, the nbd
+   * device is disconnected without a flush even if it is in use, which makes its I/O fail.
+   * @throws ControlError with code `no-device` if the target is not attached, `exists` if it was
+   *   attached manually, `busy` if it is in use, or `io` if opening, flushing or disconnecting fails
+   */
+  async detach(target: string, force = false): Promise<DetachReport> {
+    const isPath = target.startsWith('/');
+    const matches = ({ index, name }: { index: number; name: string }): boolean =>
+      isPath ? index === parseNbdIndex(target) : name === target;
+    this.forgetGone();
+    const attached = this.list().find(matches);
+    if (attached === undefined) {
+      this.checkNotManual(matches);
+      if (isPath)
+        throw new ControlError('no-device', `${target} is not attached to a device of this daemon`);
+      const isRunning = this.options.exports.list().some(({ name }) => name === target);
+      const reason = isRunning ? 'is not attached' : 'does not exist or is not running';
+      throw new ControlError('no-device', `device ${target} ${reason}`);
     }
+    await (force ? this.detachByForce(attached) : this.detachCleanly(attached));
+    return { detached: [nbdPath(attached.index)] };
+  }
+
+  /** Detaches a device and its snapshots by force. Used when a device is removed by force. */
+  async forceDetach(name: string): Promise<void> {
+    for (const attached of this.listUsers(name)) await this.detachByForce(attached);
+  }
+
+  /** Detaches a device that will never start again by force, and has the status report that its I/O has failed. */
+  async failIo(name: string): Promise<void> {
+    const attached = this.find(name)?.attached;
+    if (attached === undefined) return;
+    this.ioErrors.recordFailure(attached);
+    await this.detachByForce(attached);
+  }
+
+  private async detachByForce(attached: AttachedDevice): Promise<void> {
+    await this.disconnect(attached);
+    await withdrawAttachment(attached);
+  }
+
+  /** Flushes and disconnects an nbd device that nothing uses, and removes its links in /dev. */
+  private async detachCleanly(attached: AttachedDevice): Promise<void> {
+    const path = nbdPath(attached.index);
+    const users = this.options.sysfs.listUsers(attached.index);
+    if (users.length > 0) throw new ControlError('busy', `${path} is in use (${users.join(', ')})`);
+    const file = await openExclusively(attached.index);
     // Disconnect even if the flush fails. Another flush could not recover the data, and an nbd device
     // that outlives the daemon at shutdown blocks every reader for the dead-connection timeout.
     const flushError = await file.sync().then(() => null, describeError);
-    try {
-      await this.disconnect(attached);
-    } catch (error) {
-      if (error instanceof ControlError) throw error;
-      throw new ControlError('io', `cannot detach ${path}: ${describeError(error)}`);
-    } finally {
-      await file.close();
-    }
+    await this.disconnect(attached).finally(() => file.close());
     // Remove the links only now, because the kernel keeps the device's content while it is open.
     await withdrawAttachment(attached);
     if (flushError === null) return;
@@ -748,133 +393,263 @@ export class Attachments {
     );
   }
 
+  /** Disconnects the nbd device and forgets the attachment. If nbd-client fails, the attachment stays. */
   private async disconnect({ index, name }: AttachedDevice): Promise<void> {
-    const reconnector = this.reconnectors.get(index);
+    // The reconnector stops first, because it would report this disconnect as that of another program.
+    const reconnector = this.reconnectors.get(name);
     reconnector?.stop();
+    // A concurrent command may forget this attachment while nbd-client runs, and even make a new one.
+    const isCurrent = (): boolean => this.reconnectors.get(name) === reconnector;
     try {
-      await runNbdClient(['-d', nbdPath(index)], CLIENT_TIMEOUT_MS);
+      await disconnectNbdDevice(index);
     } catch (error) {
-      if (reconnector !== undefined) this.track(reconnector.attached).scheduleReconnect();
+      if (reconnector !== undefined && isCurrent())
+        this.track(reconnector.attached).scheduleReconnect();
       throw error;
     }
-    this.reconnectors.delete(index);
-    this.filesystems.forget(index);
-    this.saveState();
-    if (this.ioErrors.findRecovery(name) === null) this.ioErrors.forget(name);
+    if (isCurrent()) this.untrack(name);
     this.options.log.info({ device: name, nbd: nbdPath(index) }, 'detached');
   }
-}
 
-/**
- * Runs nbd-client with `args`, and repeats it after a failure while `isUnconnected` holds. The kernel refuses
- * to connect an nbd device that is open, and udev opens each one that the kernel has just created or released.
- * @throws as `runNbdClient`
- */
-async function connectWithRetries(
-  args: readonly string[],
-  isUnconnected: () => boolean,
-): Promise<void> {
-  for (let attempt = 1; ; attempt += 1) {
-    try {
-      await runNbdClient(args, CLIENT_TIMEOUT_MS);
-      return;
-    } catch (error) {
-      if (attempt === CONNECT_ATTEMPTS || !isUnconnected()) throw error;
+  /**
+   * Forgets each attachment that is gone, reports its disconnect, and removes its links in /dev. A
+   * `Reconnector` calls this when it finds its attachment gone. Commands call it too, because the
+   * reconnector may not have looked yet.
+   */
+  private forgetGone(): void {
+    for (const [name, reconnector] of this.reconnectors) {
+      if (!this.isGone(reconnector.attached)) continue;
+      reconnector.reportDisconnect();
+      reconnector.stop();
+      this.untrack(name);
+      withdrawAttachment(reconnector.attached).catch((error: unknown) => {
+        const fields = { device: name, why: describeError(error) };
+        this.options.log.warn(fields, 'cannot remove the links of a disconnected nbd device');
+      });
     }
-    await settleUdev();
+  }
+
+  // Changes to an existing attachment.
+
+  /**
+   * Tells the kernel that the device has grown, if the device is attached. The kernel announces the new
+   * size with a udev event. A failure is returned as a warning.
+   */
+  propagateSize(name: string, sizeBytes: number): ResizeResult {
+    const reconnector = this.find(name);
+    if (reconnector === undefined) return { attached: [], warnings: [] };
+    const path = nbdPath(reconnector.attached.index);
+    const errno = reconnector.setSize(sizeBytes);
+    if (errno === ERRNO.OK) return { attached: [path], warnings: [] };
+    const warning =
+      `cannot resize ${path}: netlink returned ${errnoName(errno)}. Detach ` +
+      'the device and attach it again to apply the new size';
+    return { attached: [], warnings: [warning] };
+  }
+
+  /**
+   * Records failed I/O if the NBD server has sent an error reply to an attached nbd device.
+   * @param peer the server's label for the client, which is /dev/nbdN for the kernel's connections
+   */
+  onErrorReply(peer: string): void {
+    const reconnector = this.findByIndex(parseNbdIndex(peer));
+    if (reconnector !== undefined) this.ioErrors.recordFailure(reconnector.attached);
+  }
+
+  /** Forgets the I/O errors of a device, because the operator has dealt with them or removed the device. */
+  forgetIoErrors(name: string): void {
+    this.ioErrors.forget(name);
+    // The search for later errors needs a new sample of the kernel's statistics (io-errors.ts).
+    this.find(name)?.checkIo();
+  }
+
+  // Queries.
+
+  /**
+   * Returns why applications may be unable to use a device as an nbd device, or null. A device that is not
+   * attached has no problem, unless its I/O has failed or the host attaches it at boot.
+   * @param startedAtMs the value of `performance.now()` when the device started
+   */
+  async findProblem(name: string, startedAtMs: number): Promise<AttachmentProblem | null> {
+    const isAttachedAtBoot = (await this.options.listBootAttachments()).includes(name);
+    const reconnector = this.find(name);
+    const commandAfterErrors = this.ioErrors.findRecovery(name);
+    if (reconnector === undefined) {
+      if (commandAfterErrors !== null) return { kind: 'io-errors', command: commandAfterErrors };
+      if (!isAttachedAtBoot || this.listManual().some((manual) => manual.name === name))
+        return null;
+      const isUnitPending =
+        !this.attempted.has(name) && performance.now() - startedAtMs < BOOT_ATTACH_MS;
+      return { kind: isUnitPending || this.attaching.has(name) ? 'attaching' : 'missing' };
+    }
+    // The commands are joined with `;`, because a detach that reports lost writes exits with 1.
+    const detach = `dmio detach ${shellQuote(name)} --unmount; `;
+    if (commandAfterErrors !== null)
+      return { kind: 'io-errors', command: detach + commandAfterErrors };
+    if (reconnector.hasConnection && !reconnector.isDisconnected) return null;
+    if (reconnector.isReconnectExpected) return { kind: 'reconnecting' };
+    const attach = this.formatAttachCommand(reconnector.attached);
+    return { kind: 'disconnected', command: detach + attach };
+  }
+
+  /** Returns the names of the devices that are attached, or that the host attaches at boot. Omits snapshots. */
+  async listExpectedDevices(): Promise<readonly string[]> {
+    const atBoot = await this.options.listBootAttachments();
+    const attached = this.list().map(({ name }) => name);
+    const devices = attached.filter((name) => splitSnapshotName(name).snapshot === null);
+    return [...new Set([...atBoot, ...devices])];
+  }
+
+  /** Returns the path of the device's nbd device, in a list that is empty if the device is not attached. */
+  listNbdPaths(name: string): readonly string[] {
+    const index = this.find(name)?.attached.index;
+    return index === undefined ? [] : [nbdPath(index)];
+  }
+
+  findWritableNbdPath(name: string): string | undefined {
+    const index = this.find(name)?.attached.index;
+    return index === undefined || this.options.sysfs.isReadOnly(index) ? undefined : nbdPath(index);
+  }
+
+  /** Returns the mounts of the device's nbd device, of its partitions, and of the volumes on top. */
+  listMounts(name: string): readonly MountPoint[] {
+    const index = this.find(name)?.attached.index;
+    if (index === undefined) return [];
+    const mounts = this.options.sysfs.listMounts(index);
+    return mounts.map((mount) => ({ device: nbdPath(index), ...mount }));
+  }
+
+  /** Returns the attachments of a device and of its snapshots. */
+  listUsers(name: string): readonly (AttachedDevice & { readonly path: string })[] {
+    return this.list()
+      .filter((attached) => splitSnapshotName(attached.name).device === name)
+      .map((attached) => ({ ...attached, path: nbdPath(attached.index) }));
+  }
+
+  /** Returns false if an nbd device lacks the limit on dirty pages that it needs when memory runs out (queue.ts). */
+  isWritebackProtected(): boolean {
+    return this.list().every(({ index }) => isWritebackProtected(index));
+  }
+
+  /** Returns the answer to `dmio attached`, which includes the manual attachments. */
+  report(): AttachedReport {
+    const { sysfs, server } = this.options;
+    const own = this.list().map(({ index, name }) => {
+      const connections = server.countConnectionsFrom(nbdPath(index));
+      return { index, name, connections, byHand: false };
+    });
+    const manual = this.listManual().map((entry) => ({ ...entry, byHand: true }));
+    const all = [...own, ...manual].sort((a, b) => a.index - b.index);
+    return {
+      attached: all.map(({ index, ...entry }) => ({
+        ...entry,
+        device: nbdPath(index),
+        sizeBytes: sysfs.readSizeBytes(index),
+        mounts: sysfs.listMounts(index).map(({ path }) => path),
+      })),
+    };
+  }
+
+  private formatAttachCommand(attached: AttachedDevice): string {
+    return formatAttachCommand(attached, this.options.sysfs.isReadOnly(attached.index));
+  }
+
+  // The list of attachments.
+
+  /** Returns the attachments that are not gone. */
+  private list(): readonly AttachedDevice[] {
+    const all = [...this.reconnectors.values()].map(({ attached }) => attached);
+    return all.filter((attached) => !this.isGone(attached));
+  }
+
+  /** Returns the reconnector of a device, unless the device has no attachment or the attachment is gone. */
+  private find(name: string): Reconnector | undefined {
+    const reconnector = this.reconnectors.get(name);
+    return reconnector === undefined || this.isGone(reconnector.attached) ? undefined : reconnector;
+  }
+
+  private findByIndex(index: number | undefined): Reconnector | undefined {
+    return [...this.reconnectors.values()].find(({ attached }) => attached.index === index);
+  }
+
+  private isGone({ index, pid }: AttachedDevice): boolean {
+    return this.options.sysfs.readPid(index) !== pid;
+  }
+
+  private listManual(): readonly ManualAttachment[] {
+    const { sysfs, server } = this.options;
+    const own = new Set([...this.reserved, ...this.list().map(({ index }) => index)]);
+    return findManualAttachments(sysfs, server, (index) => own.has(index));
+  }
+
+  /** Gives an attachment a new `Reconnector`. Does not write attached.json. */
+  private track(attached: AttachedDevice): Reconnector {
+    const reconnector = new Reconnector(attached, {
+      ...this.options,
+      ioErrors: this.ioErrors,
+      onChange: () => void this.save(),
+      onGone: () => this.forgetGone(),
+    });
+    this.reconnectors.set(attached.name, reconnector);
+    this.updateFinalKillExemption();
+    if (this.isStopped) reconnector.stop();
+    return reconnector;
+  }
+
+  /** Removes an attachment from memory and from attached.json. The status keeps reporting its failed I/O. */
+  private untrack(name: string): void {
+    this.reconnectors.delete(name);
+    this.updateFinalKillExemption();
+    this.save();
+    if (this.ioErrors.findRecovery(name) === null) this.ioErrors.forget(name);
+  }
+
+  /** Writes attached.json. Returns null on success, and otherwise logs and returns the reason. */
+  private save(): string | null {
+    const { statePath, sysfs, log } = this.options;
+    const attached = [...this.reconnectors.values()].map((reconnector) => reconnector.attached);
+    try {
+      writeAttachState(statePath, sysfs.bootId, attached);
+      return null;
+    } catch (error) {
+      const reason = `cannot write ${statePath}: ${describeError(error)}`;
+      log.error({ reason }, 'cannot save the list of attachments');
+      return reason;
+    }
+  }
+
+  /**
+   * Exempts the daemon from the signal with which systemd ends all processes at shutdown, as long as a
+   * filesystem may need the daemon (final-kill.ts). Without attachments, the daemon must get that signal,
+   * so that it stops its mirrors cleanly.
+   */
+  private updateFinalKillExemption(): void {
+    try {
+      setExemptFromFinalKill(this.reconnectors.size > 0);
+    } catch (error) {
+      this.options.log.warn({ why: describeError(error) }, 'cannot prepare for a forced shutdown');
+    }
   }
 }
 
-/** A device of this daemon that a user attached by running nbd-client instead of `dmio attach`. */
-
-export interface ManualAttachment {
-  readonly index: number;
-  readonly name: string;
-  readonly connections: number;
-}
-
 /**
- * The part of the NBD server that looks up the connections that a local process made through a Unix
- * socket. The result has one export name per connection.
+ * Tunes the queue of a newly attached nbd device, and has udev create its links. Returns a warning if a step
+ * has failed, because the attachment works anyway. Returns null otherwise.
  */
-export interface ClientProcessLookup {
-  listExportsForPid(pid: number): readonly string[];
-}
-
-/**
- * Finds manual attachments by matching the PID that connected each /dev/nbdN, according to sysfs,
- * against the peer PIDs of the server's Unix socket connections. Indexes for which `isManaged`
- * returns true are skipped. Attachments over TCP or through a proxy have no matching PID and are
- * not found.
- */
-export function findManualAttachments(
-  sysfs: NbdSysfs,
-  server: ClientProcessLookup,
-  isManaged: (index: number) => boolean,
-): readonly ManualAttachment[] {
-  const found: ManualAttachment[] = [];
-  for (const index of sysfs.listIndexes()) {
-    const pid = isManaged(index) ? null : sysfs.readPid(index);
-    const names = pid === null ? [] : server.listExportsForPid(pid);
-    const [name] = names;
-    if (name !== undefined) found.push({ index, name, connections: names.length });
-  }
-  return found;
-}
-
-/**
- * Returns the error message for an attempt to attach or detach a manually attached device. A second
- * attachment would conflict with the existing one, and the daemon does not remove attachments that
- * it did not make.
- */
-export function formatManualAttachment({ index, name }: ManualAttachment): string {
-  const device = nbdPath(index);
-  return `device ${name} was attached manually as ${device}. To detach it, run: nbd-client -d ${device}`;
-}
-
-/**
- * The lowest N of a /dev/nbdN that is chosen automatically. Other tools and their instructions
- * assume that the low numbers are free, and `qemu-nbd -d /dev/nbd0` disconnects whatever is there.
- */
-const FIRST_INDEX = 100;
-const MAX_SECONDS = 86_400;
-const MAX_CONNECTIONS = 16;
-
-interface AttachRequest {
-  readonly name: string;
-  readonly mirrorUuid?: string | null;
-  /** The URI for NBD clients in user space, which the error for a missing driver suggests. */
-  readonly uri?: string | null;
-  /** The sysfs directories of the legs that are disks. */
-  readonly disks?: readonly string[];
-  /** The /dev/nbdN to use. If undefined, the first free one from `FIRST_INDEX` on is used. */
-  readonly device?: string | undefined;
-  /** If true, the kernel rejects writes to the nbd device. */
-  readonly readOnly?: boolean | undefined;
-  readonly connections: number;
-  readonly timeoutSeconds?: number | undefined;
-  readonly deadSeconds?: number | undefined;
-}
-
-function parseRequestedIndex(device: string | undefined): number | undefined {
-  if (device === undefined) return undefined;
-  const index = parseNbdIndex(device);
-  if (index !== undefined) return index;
-  throw new ControlError('bad-argument', `${device}: expected /dev/nbdN`);
-}
-
-function validateAttachRequest({ connections, timeoutSeconds, deadSeconds }: AttachRequest): void {
-  if (connections < 1 || connections > MAX_CONNECTIONS) {
-    throw new ControlError(
-      'bad-argument',
-      `the number of connections must be from 1 to ${MAX_CONNECTIONS}, got ${connections}`,
-    );
-  }
-  for (const seconds of [timeoutSeconds, deadSeconds]) {
-    if (seconds === undefined || (seconds >= 1 && seconds <= MAX_SECONDS)) continue;
-    throw new ControlError(
-      'bad-argument',
-      `the timeout must be from 1 to ${MAX_SECONDS} seconds, got ${seconds}`,
-    );
+async function finishSetup(
+  attached: AttachedDevice,
+  { disks = [], mirrorUuid = null }: AttachRequest,
+): Promise<string | null> {
+  const { name, index } = attached;
+  const tuned = Promise.all([inheritQueueSettings(index, disks), protectWriteback(index)]);
+  const queueWarning = await tuned.then(
+    () => null,
+    (error: unknown) => `cannot tune the queue of ${nbdPath(index)}: ${describeError(error)}`,
+  );
+  try {
+    if (await publishAttachment(attached, mirrorUuid)) return queueWarning;
+    return `udev or LVM is still busy, so the partitions and volumes of ${name} may appear later`;
+  } catch (error) {
+    return `cannot create /dev/dmiod/${name}: ${describeError(error)}`;
   }
 }

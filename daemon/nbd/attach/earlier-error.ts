@@ -7,7 +7,7 @@
  */
 import { open } from 'node:fs/promises';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { describeError } from '../../host/os/system-error.ts';
+import { describeError, fallBackOn, isSystemError } from '../../host/os/system-error.ts';
 import { withTimeout } from '../../host/os/timing.ts';
 
 /** Flushes keep failing until the mirror has rewritten the affected regions. */
@@ -22,7 +22,7 @@ const TIMEOUT_MS = 10_000;
  */
 export function takeEarlierError(path: string): Promise<string | null> {
   return withTimeout(
-    flushRepeatedly(path).catch(() => null),
+    flushRepeatedly(path).catch(fallBackOn(isSystemError, null)),
     TIMEOUT_MS,
     null,
   );

@@ -31,11 +31,9 @@ const entrySchema = z.object({
   pid: z.int(),
   /** The time of the sample on CLOCK_MONOTONIC, which all processes and the kernel's timeout share. */
   connectedAtMs: z.number(),
-  /** The time of the first sample since the attach or the last acknowledgment, on the same clock. */
-  firstAtMs: z.number().default(0),
   /** The result of `NbdSysfs.readRequestTimeMs` at that time. */
   requestTimeMs: z.number().nullable(),
-  /** Set after a failure: the command that restores the attachment and the mounts of that time. */
+  /** Set after a failure: the command that attaches the device again with the same settings. */
   recovery: z.string().nullable(),
 });
 const fileSchema = z.object({
@@ -85,17 +83,9 @@ export class IoErrors {
     }
   }
 
-  /** Returns the command that restores a device after its detach, or null if its I/O has not failed. */
+  /** Returns the command that attaches a device again after its detach, or null if its I/O has not failed. */
   findRecovery(name: string): string | null {
     return this.entries.get(name)?.recovery ?? null;
-  }
-
-  /**
-   * Returns when a device was attached or last acknowledged, in milliseconds since the Unix epoch according to
-   * the present setting of the clock. Returns the time of the boot if that is unknown.
-   */
-  getWatchedSinceMs(name: string): number {
-    return Date.now() - (this.nowMs() - (this.entries.get(name)?.firstAtMs ?? 0));
   }
 
   /** Takes a new sample. Call this only while the nbd device has a connection, and after `checkOutage`. */
@@ -129,8 +119,7 @@ export class IoErrors {
   private store({ name, pid, index }: AttachedDevice, recovery: string | null): void {
     const requestTimeMs = this.options.sysfs.readRequestTimeMs(index);
     const connectedAtMs = this.nowMs();
-    const firstAtMs = this.entries.get(name)?.firstAtMs ?? connectedAtMs;
-    this.entries.set(name, { name, pid, connectedAtMs, firstAtMs, requestTimeMs, recovery });
+    this.entries.set(name, { name, pid, connectedAtMs, requestTimeMs, recovery });
     this.save();
   }
 

@@ -3,11 +3,9 @@
  * connected, its size, and what is using it. `index` is always the N of /dev/nbdN.
  */
 import { existsSync, readFileSync } from 'node:fs';
-import { join, resolve } from 'node:path';
+import { join } from 'node:path';
 
-import { createMountFilter, listDiskMounts, listDiskUsers } from '../../host/os/disk-users.ts';
-import { parseFstab } from '../../host/os/fstab.ts';
-import { parseMounts, type Mount } from '../../host/os/mounts.ts';
+import { listDiskMounts, listDiskUsers } from '../../host/os/disk-users.ts';
 import { getErrorCode } from '../../host/os/system-error.ts';
 import { tryReadDir, tryReadFile } from '../../host/os/try-read.ts';
 
@@ -28,10 +26,8 @@ export function nbdPath(index: number): string {
  * directory tree. A file or directory that cannot be read counts as absent and causes no error.
  */
 export class NbdSysfs {
-  readonly root: string;
+  private readonly root: string;
   private readonly pids = new Map<number, number>();
-  /** Saves parsing the same tables for each attached device. */
-  private lastMounts: { readonly text: string; readonly mounts: readonly Mount[] } | null = null;
 
   constructor(root = '/') {
     this.root = root;
@@ -86,37 +82,8 @@ export class NbdSysfs {
     return field === undefined ? null : Number(field);
   }
 
-  /** Returns the mount points in /etc/fstab. */
-  listFstabPaths(): readonly string[] {
-    const entries = parseFstab(tryReadFile(this.path('etc/fstab')) ?? '');
-    return entries.map(({ mountPoint }) => resolve(mountPoint));
-  }
-
   listMounts(index: number): ReturnType<typeof listDiskMounts> {
     return listDiskMounts(this.path(`sys/block/nbd${index}`), this.root);
-  }
-
-  /**
-   * Returns the entries of the mount table for the device, its partitions and the devices that are stacked on
-   * them, in the order in which they were mounted. Returns null if the table cannot be read.
-   */
-  readMountTable(index: number): readonly Mount[] | null {
-    return (
-      this.readHostMounts()?.filter(createMountFilter(this.path(`sys/block/nbd${index}`))) ?? null
-    );
-  }
-
-  /** Returns all mounts of the host in the order in which they were mounted, or null if they cannot be read. */
-  readHostMounts(): readonly Mount[] | null {
-    const text = tryReadFile(this.path('proc/self/mountinfo'));
-    if (text === undefined) return null;
-    const initText = tryReadFile(this.path('proc/1/mountinfo')) ?? '';
-    if (this.lastMounts?.text !== text + initText)
-      this.lastMounts = {
-        text: text + initText,
-        mounts: mergeMounts(parseMounts(text), parseMounts(initText)),
-      };
-    return this.lastMounts.mounts;
   }
 
   /**
@@ -138,13 +105,4 @@ export class NbdSysfs {
   private path(path: string): string {
     return join(this.root, path);
   }
-}
-
-/** Returns the daemon's mounts without the copies that its sandbox adds, and with the flags that PID 1 sees. */
-function mergeMounts(own: readonly Mount[], ofInit: readonly Mount[]): readonly Mount[] {
-  const toKey = ({ device, mountPoint }: Mount): string => `${device} ${mountPoint}`;
-  const distinct = new Map(own.map((mount) => [toKey(mount), mount]));
-  // `mount -o remount,ro` changes the flag of a mount only in the operator's namespace.
-  for (const mount of ofInit) if (distinct.has(toKey(mount))) distinct.set(toKey(mount), mount);
-  return [...distinct.values()];
 }

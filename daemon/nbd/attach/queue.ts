@@ -38,19 +38,14 @@ export async function inheritQueueSettings(index: number, disks: readonly string
  */
 const MAX_DIRTY_PERCENT = 20;
 
-const WATERMARK_BOOST_PATH = '/proc/sys/vm/watermark_boost_factor';
-
 /**
  * Keeps memory reclaim and the daemon from waiting for each other over the dirty pages of /dev/nbd`index`.
  * The kernel waits for dirty pages to be written before it starts the OOM killer. The daemon needs some new
  * memory to write them, for example to compile code or to start a thread, and has no priority for that.
  *
- * - Since Linux 6.2, the device gets a dirty limit of its own (Documentation/ABI/testing/sysfs-class-bdi),
- *   as FUSE filesystems do.
- * - While free memory is below half of the minimum watermark, programs wait for kswapd
- *   (`throttle_direct_reclaim`), and none starts the OOM killer. kswapd can itself be waiting for the
- *   daemon's I/O. Watermark boosting causes this deadlock by raising the watermark suddenly, so it is
- *   turned off for the whole host.
+ * Since Linux 6.2, the device therefore gets a dirty limit of its own
+ * (Documentation/ABI/testing/sysfs-class-bdi), as FUSE filesystems do. The host also needs the setting in
+ * systemd/dmiod.sysctl.
  * @throws Node's system error if a setting cannot be written
  */
 export async function protectWriteback(index: number): Promise<void> {
@@ -64,17 +59,10 @@ export function isWritebackProtected(index: number): boolean {
 
 function listMissingSettings(index: number): readonly (readonly [path: string, value: string])[] {
   const bdi = `/sys/block/nbd${index}/bdi`;
-  if (!existsSync(bdi)) return [];
-  const dirtyLimit = {
+  if (!existsSync(`${bdi}/strict_limit`)) return [];
+  const wanted = {
     [`${bdi}/strict_limit`]: '1',
     [`${bdi}/max_ratio`]: String(MAX_DIRTY_PERCENT),
   };
-  const wanted = {
-    ...(existsSync(`${bdi}/strict_limit`) && dirtyLimit),
-    [WATERMARK_BOOST_PATH]: '0',
-  };
-  // Kernels before 5.0 have no watermark boosting.
-  return Object.entries(wanted).filter(
-    ([path, value]) => existsSync(path) && tryReadFile(path) !== value,
-  );
+  return Object.entries(wanted).filter(([path, value]) => tryReadFile(path) !== value);
 }

@@ -49,7 +49,7 @@ export interface ReconnectorOptions {
   reconfigure(change: NbdReconfigure): number;
   /** Called when `Reconnector.attached` has changed, so that the change can be saved. */
   onChange(): void;
-  /** Called when the kernel no longer has the attachment. */
+  /** Called when the kernel no longer has the attachment. The callee must call `stop`. */
   onGone(): void;
   /** Called when another program has disconnected `nbd`, the /dev/nbdN of the device `name`. */
   onForeignDisconnect(name: string, nbd: string): void;
@@ -78,6 +78,8 @@ export class Reconnector {
   /** The attempts to reconnect to the running export since the last one that succeeded. */
   private attempts = 0;
   private isReconnecting = false;
+  /** Set if no reconnect can succeed. The reconnector then only waits for the attachment to end. */
+  private hasGivenUp = false;
   private isStopped = false;
 
   /**
@@ -103,7 +105,8 @@ export class Reconnector {
 
   /** True while a missing connection is no cause for alarm, because it is about to be replaced. */
   get isReconnectExpected(): boolean {
-    return !this.isStopped && !this.isDisconnected && this.attempts <= MAX_QUIET_ATTEMPTS;
+    if (this.isStopped || this.isDisconnected || this.hasGivenUp) return false;
+    return this.attempts <= MAX_QUIET_ATTEMPTS;
   }
 
   /** Looks for I/O that has timed out in the kernel, and renews the sample for the next check. */
@@ -177,10 +180,9 @@ export class Reconnector {
     this.isReconnecting = true;
     const outcome = await this.tryReconnect();
     this.isReconnecting = false;
-    if (outcome === 'stop') this.stop();
     // Schedule another attempt after a failure, and also after a success if connections are
     // missing, because another connection may have died during the attempt.
-    else if (outcome === 'retry' || this.missingConnections > 0) this.scheduleReconnect();
+    if (outcome === 'retry' || this.missingConnections > 0) this.scheduleReconnect();
   }
 
   private get missingConnections(): number {
@@ -191,22 +193,21 @@ export class Reconnector {
   /**
    * Makes one attempt to open all missing connections and pass them to the kernel. After
    * reconnecting, also enlarges the nbd device if the export has grown. Returns:
-   * - `done` if the connections were replaced or none was missing.
-   * - `retry` if the export is not running yet, a handshake or the netlink request failed, or the
-   *   nbd device is disconnected but still open.
-   * - `stop` if the kernel no longer has the attachment, the export has shrunk, or the daemon is
-   *   not permitted to reconfigure the nbd device.
+   * - `done` if the connections were replaced or none was missing, or if the kernel no longer has
+   *   the attachment.
+   * - `retry` otherwise. After another program's disconnect, and if the export has shrunk or the daemon is
+   *   not permitted to reconfigure the nbd device, the later attempts only look whether the attachment has ended.
    */
-  private async tryReconnect(): Promise<'done' | 'retry' | 'stop'> {
+  private async tryReconnect(): Promise<'done' | 'retry'> {
     const { attached, options } = this;
     const { index, name, pid } = attached;
     const nbd = nbdPath(index);
     const { log, sysfs, exports } = options;
     if (sysfs.readPid(index) !== pid) {
       options.onGone();
-      return 'stop';
+      return 'done';
     }
-    if (this.isDisconnected) return 'retry';
+    if (this.isDisconnected || this.hasGivenUp) return 'retry';
     const { missingConnections } = this;
     if (missingConnections <= 0) return 'done';
     // Retry later if the export is missing. An export is missing if its dmiod device failed to
@@ -227,7 +228,8 @@ export class Reconnector {
           { device: name, nbd, sizeBytes },
           'cannot reconnect the nbd device, because the export has shrunk',
         );
-        return 'stop';
+        this.hasGivenUp = true;
+        return 'retry';
       }
       const { timeoutSeconds, deadSeconds } = attached;
       const sockets = opened.map(({ fd }) => fd);
@@ -242,7 +244,8 @@ export class Reconnector {
           { device: name, nbd, errno: errnoName(errno) },
           'cannot reconnect the nbd device',
         );
-        return errno === ERRNO.EPERM ? 'stop' : 'retry';
+        this.hasGivenUp = errno === ERRNO.EPERM;
+        return 'retry';
       }
       this.attempts = 0;
       options.ioErrors.recordConnected(this.attached);

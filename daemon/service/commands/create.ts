@@ -15,9 +15,18 @@ import type { Call } from './handler.ts';
 /** Creates and starts a device. Returns its size, its URI and the leg files that were created. */
 export async function create(
   args: CommandArgs<'create'>,
-  { manager, handover, signal }: Call<'create'>,
+  { manager, handover, attachments, signal }: Call<'create'>,
 ): Promise<CommandResults['create']> {
   const { name } = args;
+  // The kernel would continue the I/O of the earlier device on the new one.
+  const [stale] = manager.has(name) ? [] : attachments.listUsers(name);
+  if (stale !== undefined) {
+    throw new ControlError(
+      'exists',
+      `cannot create device ${name}: ${stale.path} is still attached to an earlier device of that name. ` +
+        'Choose another name. To start the earlier device, run: dmio assemble --scan',
+    );
+  }
   await manager.context.store.checkWritable(`create device ${name}`);
   const { device, createdLegs } = await (args.forward === undefined
     ? createAndList(manager, { ...argsToDeviceRequest(args), epoch: args.epoch, signal })

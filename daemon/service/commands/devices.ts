@@ -1,6 +1,6 @@
 // The short commands that change a whole device.
 import { MAY_ACKNOWLEDGE, MAY_ACKNOWLEDGE_DROPS } from '../../../core/control/commands.ts';
-import type { Condition, SuspendReport } from '../../../core/control/status.ts';
+import type { SuspendReport } from '../../../core/control/status.ts';
 import type { Device } from '../../devices/device.ts';
 import { resizeDevice } from '../../devices/resize/resize.ts';
 import type { Handlers } from './handler.ts';
@@ -30,31 +30,21 @@ export const DEVICE_HANDLERS = {
   },
   acknowledge: async ({ name }, { manager, attachments }) => {
     const conditions = (await manager.status(name)).flatMap((status) => status.conditions);
-    const ofAttachment = conditions.filter(
-      ({ code }) => code === 'attachment-io-errors' || code === 'filesystem-failed',
-    );
-    /** Returns the conditions that have ended, because not every type of filesystem can be acknowledged. */
-    const acknowledgeAttachment = async (): Promise<readonly Condition[]> => {
-      if (ofAttachment.length === 0) return [];
-      await attachments.acknowledge(name);
-      const remaining = await attachments.listProblems(name);
-      const failed = remaining.filter((problem) => problem.kind === 'filesystem-failed');
-      return ofAttachment.filter(
-        ({ filesystem }) => !failed.some((one) => one.filesystem === filesystem),
-      );
-    };
+    const ioErrors = conditions.filter(({ code }) => code === 'attachment-io-errors');
     // A host that forwards the device can acknowledge only the errors of its own attachment.
-    if (ofAttachment.length > 0 && manager.devices.findRunning(name)?.forwarding)
-      return { name, acknowledged: await acknowledgeAttachment() };
-    await manager.withDevice(name, MAY_ACKNOWLEDGE, async () => {
-      if (conditions.some(({ code }) => code === 'snapshot-dropped'))
-        await manager.withDevice(name, MAY_ACKNOWLEDGE_DROPS, ({ runner }) =>
-          runner.call('snapshot-acknowledge', null),
-        );
-      await manager.incidents.acknowledge(name);
-    });
+    const isOnlyAttachment = ioErrors.length > 0 && manager.devices.findRunning(name)?.forwarding;
+    if (!isOnlyAttachment) {
+      await manager.withDevice(name, MAY_ACKNOWLEDGE, async () => {
+        if (conditions.some(({ code }) => code === 'snapshot-dropped'))
+          await manager.withDevice(name, MAY_ACKNOWLEDGE_DROPS, ({ runner }) =>
+            runner.call('snapshot-acknowledge', null),
+          );
+        await manager.incidents.acknowledge(name);
+      });
+    }
+    if (ioErrors.length > 0) attachments.forgetIoErrors(name);
     const others = conditions.filter(({ remedy }) => remedy === 'acknowledge');
-    return { name, acknowledged: [...(await acknowledgeAttachment()), ...others] };
+    return { name, acknowledged: isOnlyAttachment ? ioErrors : [...ioErrors, ...others] };
   },
   move: ({ name }, { handover }) => handover.move(name),
 } satisfies Partial<Handlers>;

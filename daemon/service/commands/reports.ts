@@ -11,7 +11,7 @@ import { listSnapshots } from './snapshots.ts';
 
 export const REPORT_HANDLERS = {
   ls: async (_, { manager }) => {
-    const found = await manager.status();
+    const found = (await manager.status()).filter(({ name }) => manager.has(name));
     const devices = found.map(({ name, sizeBytes, target, state, uri }) => {
       return { name, sizeBytes, target, state, uri };
     });

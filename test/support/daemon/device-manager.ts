@@ -9,7 +9,6 @@ import { writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { SILENT_LOG, type Log } from '../../../core/base/ports.ts';
-import type { AttachmentProblem } from '../../../core/control/conditions.ts';
 import type { DeviceStatus } from '../../../core/control/status.ts';
 import { Export } from '../../../core/export/export.ts';
 import { ExportTable } from '../../../core/export/export-table.ts';
@@ -46,7 +45,6 @@ const DELAYED_RE_ADD = { isAutomatic: true, delayMs: 3_600_000 };
 export function createDeviceManager(
   store = StateStore.open(createTempDir()),
   log: Log = SILENT_LOG,
-  listAttachmentProblems = (): Promise<readonly AttachmentProblem[]> => Promise.resolve([]),
 ): DeviceManager {
   const exports = new ExportTable();
   const loop = createNodeLoop();
@@ -55,7 +53,8 @@ export function createDeviceManager(
     onSpaceRequest: (name) => void provideSpace(manager, name),
     onCrashed: () => undefined,
     listWitnessConditions: () => Promise.resolve([]),
-    listAttachmentProblems,
+    findAttachmentProblem: () => Promise.resolve(null),
+    listExpectedDevices: () => Promise.resolve([]),
     listValidities: () => [],
     environment: { loop, clock: NODE_CLOCK, log: SILENT_LOG, allocate: allocateAligned },
     exports,
@@ -132,7 +131,6 @@ export function getBlockDevice({ exported }: Device): Export['device'] {
 export class TestHost {
   store!: StateStore;
   manager!: DeviceManager;
-  listAttachmentProblems = (): Promise<readonly AttachmentProblem[]> => Promise.resolve([]);
   private dir = '';
   private isRunning = false;
 
@@ -158,7 +156,7 @@ export class TestHost {
   async start(log?: Log): Promise<void> {
     await this.stop();
     this.store = StateStore.open(this.path('state'));
-    this.manager = createDeviceManager(this.store, log, () => this.listAttachmentProblems());
+    this.manager = createDeviceManager(this.store, log);
     this.isRunning = true;
   }
 

@@ -1,7 +1,8 @@
 // The three rules that hold after each round of events:
 //
 // 1. Every committed record is there.
-// 2. `dmio status --check` exits with 0 only if the database can write, and the legs are equal.
+// 2. `dmio status --check` exits with 0 only if the device can be written, and the legs are equal. After an event
+//    that kills a filesystem on md too, the test mounts the filesystem again. The database must then commit.
 // 3. When the cause is gone, the commands that `dmio status` prints lead back to HEALTHY.
 import { spawnSync } from 'node:child_process';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -39,6 +40,8 @@ function areLegsEqual({ guest, mirrorBytes }: Host): boolean {
  */
 export async function checkStatus(host: Host): Promise<boolean> {
   if (!(await passesCheck(host))) return false;
+  // The printed command for failed I/O unmounts the filesystem. The unit checks it before it mounts it.
+  if (host.mayFail) await host.attempt('mountpoint /srv/data || systemctl start /srv/data');
   // The second attempt restarts a database that had yet to notice an earlier I/O error.
   if (!(await host.waitForCommit()) && !(await host.waitForCommit())) {
     if (!(await passesCheck(host))) return false;

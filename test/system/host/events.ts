@@ -79,16 +79,9 @@ function defineElsewhere(stop: (host: Host) => Promise<void>): HostEvent {
     cleanUp: checkAfterElsewhere,
     excludes: [
       // The event needs a working mirror and root filesystem.
-      ...[
-        'full-root',
-        'read-only-root',
-        'frozen-root',
-        'pull-both-disks',
-        'outage',
-        'filesystem-error',
-      ],
-      // These need the host to stay on.
-      ...['delete-state', 'memory'],
+      ...['full-root', 'read-only-root', 'frozen-root', 'pull-both-disks', 'outage'],
+      // The copy needs the host to stay on.
+      'memory',
       // The event must know which legs are in sync.
       ...['shutdown-elsewhere', 'crash-elsewhere'],
     ],
@@ -127,17 +120,16 @@ export const EVENTS: Readonly<Record<string, HostEvent>> = {
       'attach',
     ],
   },
-  // The rename keeps the daemon from adding a file while rm is running.
+  // The mirror keeps running, but the next daemon does not know it. I/O then waits for the printed command.
   'delete-state': {
-    begin: (host) => host.run('mv /var/lib/dmiod /var/lib/gone; rm -r /var/lib/gone'),
-    wait: (host) =>
-      host.run(`until compgen -G '/var/lib/dmiod/sets/*' && ls /var/lib/dmiod/{devices/data,attached}.json
-        do sleep 1; done`),
-    excludes: [
-      ...['full-root', 'read-only-root', 'frozen-root'],
-      // These can stop the mirror before the daemon has noticed the loss.
-      ...['pull-both-disks', 'outage', 'power-cut'],
-    ],
+    begin: async (host) => {
+      // The rename keeps the daemon from adding a file while rm is running.
+      await host.run('mv /var/lib/dmiod /var/lib/gone; rm -r /var/lib/gone');
+      await host.waitForCommit();
+      await host.run(`systemctl restart dmiod; refused 12 dmio status --check
+        dmio status | grep -x ' *dmio assemble --scan'; dmio assemble --scan`);
+    },
+    excludes: ['full-root', 'read-only-root', 'frozen-root'],
   },
   'pull-disk': {
     variants: ['1', '2'],
@@ -182,23 +174,6 @@ export const EVENTS: Readonly<Record<string, HostEvent>> = {
     },
     cleanUp: (host) => reattach(host),
     excludes: ['memory', 'signal', 'attach', 'reboot', 'power-cut', 'read-only-root'],
-  },
-  // As after corrupt metadata. No I/O fails.
-  'filesystem-error': {
-    isFatal: true,
-    begin: async (host) => {
-      // The database is stopped between two system calls, because ext4 can report success for an fsync that
-      // is in flight when its journal aborts, and lose the data. That happens on a plain disk and on md too.
-      await host.run(`if [ -e /sys/fs/ext4/nbd100 ]; then
-          mount -o remount,errors=remount-ro /srv/data
-          until pid=$(pidof sqlite3); do sleep 0.05; done; kill -STOP $pid
-          until grep -q '^State:.T' /proc/$pid/status; do sleep 0.05; done
-          echo event > /sys/fs/ext4/nbd100/trigger_fs_error
-          kill -CONT $pid
-        else xfs_io -x -c shutdown /srv/data; fi`);
-      await waitForDatabaseError(host);
-    },
-    excludes: ['memory', 'pull-both-disks', 'outage', 'attach', 'reboot', 'read-only-root'],
   },
   'shutdown-elsewhere': defineElsewhere((host) => host.shutDown()),
   'crash-elsewhere': defineElsewhere((host) => host.cutPower()),

@@ -106,12 +106,6 @@ const REUSE = `
   shows gone HEALTHY; dmio scrub gone
   dmio attach gone; mount /dev/dmiod/gone /srv/gone; verify gone
 
-  step A VIEW OF A LEG
-  sync; view=$(losetup -r -o 1M --find --show /dev/ubdg); udevadm settle
-  refused 1 dmio doctor --check | grep "^BAD *copy *$view has the same UUID"
-  suggested gone "Warning: $view has the same UUID"; udevadm settle
-  fails grep Warning <(dmio status); verify gone
-
   step LVM
   umount /srv/gone; wipefs -qa /dev/dmiod/gone; vgcreate -q vg /dev/dmiod/gone
   printf 'devices {\\n  global_filter = [ "r|/dev/cdrom|" ]\\n}\\n' >> /etc/lvm/lvmlocal.conf

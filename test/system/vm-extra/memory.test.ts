@@ -187,9 +187,9 @@ it("does not deadlock Debian 12's kernel when memory runs out suddenly", async (
       [ $((SECONDS - start)) -le 60 ]
     done
     sysctl vm.watermark_boost_factor=15000
-    dmio doctor | grep -E 'warn +memory protection'
-    systemctl restart dmiod
-    dmio doctor | grep -E 'ok +memory protection'`;
+    dmio doctor | grep -E 'warn +watermark boost'
+    systemctl restart systemd-sysctl
+    dmio doctor | grep -E 'ok +watermark boost'`;
   // The script limits each round to a minute, and the boot must allow for all of them.
   const timeoutMs = (2 * ROUNDS + 2) * 60_000;
   const { code, console } = await guest.boot(script, { memory: '512M', timeoutMs });

@@ -5,7 +5,6 @@ import { runHost } from '../host/run.ts';
 
 const ROUNDS = [
   'delete-state+signal=TERM',
-  'filesystem-error',
   'full-root+attach+signal=KILL',
   'memory+pull-disk',
   'outage',

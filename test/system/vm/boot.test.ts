@@ -88,9 +88,22 @@ it('mounts a filesystem from fstab at boot, and leaves it and its mirror clean a
     fails grep 'EXT4-fs (nbd100).*recover' <(dmesg)
     fails grep -i resync <(journalctl -u dmiod -o cat)
     dmio status data --check
+    echo A SECOND PATH TO THE MIRROR IS NO PROBLEM
+    view=$(losetup --read-only --find --show /dev/dmiod/data); udevadm settle
+    dmio status > /run/status; dmio doctor >> /run/status; fails grep $view /run/status
+    grep -E '^ok +watermark boost' /run/status
+    losetup -d $view; udevadm settle
+    echo A MIRROR THAT IS NOT ATTACHED
     systemctl stop srv-data.mount
     systemctl stop dmiod-attach@data
     [ ! -e /sys/block/nbd100/pid ]
+    refused 15 dmio status --check
+    systemctl disable --now dmiod-monitor; dmio doctor | grep -E '^warn +monitor'
+    systemctl enable --now dmiod-monitor; dmio doctor | grep -E '^ok +monitor'
+    until grep 'but is not attached' <(journalctl -u dmiod-monitor -o cat); do sleep 0.2; done
+    eval "$(dmio status --json | jq -r '.devices[0].conditions[0].command')"
+    [ -e /dev/dmiod/data ]; dmio status --check
+    dmio detach data --unmount --persistent; dmio status --check
     legs_equal
     e2fsck -fn '/dev/ubdb?offset=1048576'`,
   );

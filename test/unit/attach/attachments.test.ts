@@ -1,7 +1,7 @@
 // Tests Attachments, which connects the daemon's devices to /dev/nbdN. The NBD server is real, /sys
 // and /proc are fake, and netlink reconfigure requests are recorded instead of being sent to the
 // kernel.
-import { copyFileSync, mkdirSync, rmSync } from 'node:fs';
+import { mkdirSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { SILENT_LOG } from '../../../core/base/ports.ts';
@@ -28,10 +28,9 @@ const statePath = join(root, 'attached.json');
 const kernelFds: number[] = [];
 const started: { attachments: Attachments; server: NbdServer }[] = [];
 
-beforeAll(() => {
+beforeEach(() => {
   writeFakeFile('proc/sys/kernel/random/boot_id', `${BOOT_ID}\n`);
   writeFakeFile('sys/block/nbd0/pid', `${PID}\n`);
-  writeFakeFile('proc/self/mountinfo', '');
   writeFakeFile('sys/block/nbd1/size', '0\n');
   writeFakeFile('sys/block/nbd2/size', '0\n');
 });
@@ -52,7 +51,7 @@ afterEach(async () => {
 function createAttachments(
   reconfigures: NbdReconfigure[],
   errors: string[] = [],
-  copyPath: string | null = null,
+  atBoot: readonly string[] = [],
 ): Attachments {
   const loop = createNodeLoop();
   const exports = new ExportTable();
@@ -68,7 +67,7 @@ function createAttachments(
     onForeignDisconnect: (name, nbd) => errors.push(`${name} lost ${nbd}`),
     onFailedIo: (name, nbd) => errors.push(`${name} failed I/O on ${nbd}`),
     statePath,
-    copyPath,
+    listBootAttachments: () => Promise.resolve(atBoot),
     reconfigure: (change) => {
       reconfigures.push(change);
       // Keep the connections open, as the kernel does.
@@ -118,8 +117,20 @@ describe('after a restart', () => {
     await pollUntil(() => errors.length !== 0);
     expect(errors).toEqual(['cannot reconnect the nbd device, because the export has shrunk']);
     expect(reconfigures).toEqual([]);
-    expect(await attachments.listProblems('data')).toMatchObject([{ kind: 'disconnected' }]);
+    expect(await attachments.findProblem('data', 0)).toMatchObject({ kind: 'disconnected' });
     expect(readRecordedSize()).toBe(2 * SIZE_BYTES);
+  });
+
+  it('forgets a device that has shrunk when the kernel releases it, without a command', async () => {
+    writeRecordWithSize(2 * SIZE_BYTES);
+    const errors: string[] = [];
+    const attachments = createAttachments([], errors);
+    attachments.loadState();
+    attachments.reconnectAll();
+    await pollUntil(() => errors.length !== 0);
+    rmSync(join(root, 'sys/block/nbd0/pid'));
+    await pollUntil(() => readRecordedSize() === undefined);
+    expect(errors.at(-1)).toBe('data lost /dev/nbd0');
   });
 });
 
@@ -148,9 +159,9 @@ it('reports an attachment without a connection, until it has been reconnected', 
   writeRecordWithSize(SIZE_BYTES);
   const attachments = createAttachments([]);
   attachments.loadState();
-  expect(await attachments.listProblems('data')).toMatchObject([{ kind: 'reconnecting' }]);
+  expect(await attachments.findProblem('data', 0)).toMatchObject({ kind: 'reconnecting' });
   attachments.reconnectAll();
-  await pollUntil(async () => (await attachments.listProblems('data')).length === 0);
+  await pollUntil(async () => (await attachments.findProblem('data', 0)) === null);
 });
 
 it('reports an error reply to the kernel across restarts, until it is acknowledged', async () => {
@@ -164,22 +175,51 @@ it('reports an error reply to the kernel across restarts, until it is acknowledg
   expect(events).toEqual(['data failed I/O on /dev/nbd0']);
   const second = createAttachments([]);
   second.loadState();
-  expect(await second.listProblems('data')).toMatchObject([{ kind: 'io-errors' }]);
+  expect(await second.findProblem('data', 0)).toMatchObject({ kind: 'io-errors' });
   second.forgetIoErrors('data');
-  expect(await second.listProblems('data')).toMatchObject([{ kind: 'reconnecting' }]);
+  expect(await second.findProblem('data', 0)).toMatchObject({ kind: 'reconnecting' });
 });
 
-it.each(['attached.json', 'copy.json'])('writes %s again after its deletion', async (name) => {
-  const copyPath = join(root, 'copy.json');
+it('omits an attachment that is gone from its answers, and changes nothing for a query', async () => {
   writeRecordWithSize(SIZE_BYTES);
-  copyFileSync(statePath, copyPath);
-  const attachments = createAttachments([], [], copyPath);
+  const events: string[] = [];
+  const attachments = createAttachments([], events);
   attachments.loadState();
-  rmSync(join(root, name));
-  await attachments.restoreIfDeleted();
-  // The next call waits for the copy.
-  await attachments.restoreIfDeleted();
-  expect(readAttachState(join(root, name), BOOT_ID)).toMatchObject([{ name: 'data' }]);
+  rmSync(join(root, 'sys/block/nbd0/pid'));
+  expect(attachments.listNbdPaths('data')).toEqual([]);
+  expect(attachments.report().attached).toEqual([]);
+  expect(await attachments.listExpectedDevices()).toEqual([]);
+  expect({ events, recorded: readRecordedSize() }).toEqual({ events: [], recorded: SIZE_BYTES });
+});
+
+describe('a device that the host attaches at boot', () => {
+  const LONG_AGO_MS = -3_600_000;
+  beforeEach(() => rmSync(join(root, 'attached-io.json'), { force: true }));
+
+  it('gets time to be attached after its start, and is then reported as missing', async () => {
+    const attachments = createAttachments([], [], ['data']);
+    expect(await attachments.findProblem('data', performance.now())).toEqual({ kind: 'attaching' });
+    expect(await attachments.findProblem('data', LONG_AGO_MS)).toEqual({ kind: 'missing' });
+    expect(await attachments.findProblem('other', LONG_AGO_MS)).toBeNull();
+  });
+
+  it('is reported as missing as soon as an attach has failed', async () => {
+    const attachments = createAttachments([], [], ['data']);
+    const request = { name: 'data', connections: 1, device: '/dev/nbd0' };
+    await expect(attachments.attach(request)).rejects.toThrow();
+    expect(await attachments.findProblem('data', performance.now())).toEqual({ kind: 'missing' });
+  });
+
+  it('has no problem while it is attached', async () => {
+    writeRecordWithSize(SIZE_BYTES);
+    const attachments = createAttachments([], [], ['data']);
+    attachments.loadState();
+    attachments.reconnectAll();
+    await pollUntil(
+      async () => (await attachments.findProblem('data', 0))?.kind !== 'reconnecting',
+    );
+    expect(await attachments.findProblem('data', LONG_AGO_MS)).toBeNull();
+  });
 });
 
 it('keeps an attachment while sysfs cannot be read', () => {

@@ -6,8 +6,7 @@ import { join } from 'node:path';
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { IoErrors } from '../../../daemon/nbd/attach/io-errors.ts';
 import { NbdSysfs } from '../../../daemon/nbd/attach/nbd-sysfs.ts';
-import { parseMounts } from '../../../daemon/host/os/mounts.ts';
-import { formatReattachCommand } from '../../../daemon/nbd/attach/recovery.ts';
+import { formatAttachCommand } from '../../../daemon/nbd/attach/request.ts';
 import { root, writeFakeFile } from './fake-sysfs.ts';
 
 const ATTACHED = {
@@ -90,61 +89,15 @@ it('assumes a failure if its file is damaged', () => {
   expect(startDaemon().findRecovery('data')).toBe('recover');
 });
 
-it('advises the same settings, and the options in /etc/fstab, for the new attachment', () => {
-  writeFakeFile(
-    'etc/fstab',
-    '#x /mnt\n/dev/dmiod/data-part1  /srv/my\\040data/ ext4 noatime 0 2\n',
-  );
-  const mounts = [
-    {
-      source: '/dev/nbd0p1',
-      mountPoint: '/srv/my data',
-      type: 'ext4',
-      root: '/',
-      isMountReadOnly: false,
-    },
-    { source: '/dev/nbd0p2', mountPoint: '/mnt', type: 'xfs', root: '/', isMountReadOnly: false },
-    {
-      source: '/dev/nbd0p2',
-      mountPoint: '/bind',
-      type: 'xfs',
-      root: '/dir',
-      isMountReadOnly: true,
-    },
-    {
-      source: '/dev/nbd0p3',
-      mountPoint: '/home',
-      type: 'btrfs',
-      root: '/home',
-      isMountReadOnly: false,
-    },
-  ];
-  const fstabPaths = new NbdSysfs(root).listFstabPaths();
-  expect(formatReattachCommand({ ...ATTACHED, deadSeconds: 5 }, true, mounts, fstabPaths)).toBe(
-    'dmio attach data /dev/nbd0 --read-only --dead-timeout 5 && ' +
-      "mount '/srv/my data' && mount /dev/nbd0p2 /mnt && mount -r --bind /mnt/dir /bind && " +
-      'mount -o subvol=/home /dev/nbd0p3 /home',
+it('advises the same settings for the new attachment', () => {
+  expect(formatAttachCommand({ ...ATTACHED, deadSeconds: 5 }, true)).toBe(
+    'dmio attach data /dev/nbd0 --read-only --dead-timeout 5',
   );
 });
 
-it('mounts a rescued filesystem again without its journal', () => {
-  const mounts = parseMounts('50 1 43:0 / /mnt ro,relatime - ext4 /dev/nbd0 ro,norecovery');
-  expect(formatReattachCommand(ATTACHED, true, mounts, [])).toBe(
-    'dmio attach data /dev/nbd0 --read-only && mount -r -o norecovery /dev/nbd0 /mnt',
-  );
-});
-
-it('advises a check of ext4 before it is mounted for writing again', () => {
-  const mounts = [
-    { source: '/dev/nbd0', mountPoint: '/mnt', type: 'ext4', root: '/', isMountReadOnly: false },
-  ];
-  expect(formatReattachCommand(ATTACHED, false, mounts, ['/mnt'])).toBe(
-    'dmio attach data /dev/nbd0 && (e2fsck -p /dev/nbd0 || test $? = 1) && mount /mnt',
-  );
-});
-
-it('remembers the time of the attach across a restart', () => {
-  const restarted = restartAfter(3600, 0);
-  restarted.recordConnected(ATTACHED);
-  expect((Date.now() - restarted.getWatchedSinceMs('data')) / 3_600_000).toBeCloseTo(1, 1);
+it('reads a failure that 1.0.0-rc.2 has recorded', () => {
+  const sample = { connectedAtMs: 0, firstAtMs: 0, requestTimeMs: null };
+  const devices = [{ name: 'data', pid: ATTACHED.pid, ...sample, recovery: 'earlier' }];
+  writeFileSync(path, JSON.stringify({ format: 1, bootId: 'boot-1', devices }));
+  expect(startDaemon().findRecovery('data')).toBe('earlier');
 });

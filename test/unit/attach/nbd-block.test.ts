@@ -8,7 +8,7 @@ import { join } from 'node:path';
 import {
   findManualAttachments,
   formatManualAttachment,
-} from '../../../daemon/nbd/attach/attachments.ts';
+} from '../../../daemon/nbd/attach/manual.ts';
 import { NbdSysfs, parseNbdIndex } from '../../../daemon/nbd/attach/nbd-sysfs.ts';
 import { buildConnectArgs, hasCapSysAdmin } from '../../../daemon/nbd/attach/nbd-client.ts';
 import { writeFakeFile, root } from './fake-sysfs.ts';

@@ -98,41 +98,10 @@ it('alerts on a checksum mismatch only if no interrupted write can explain it', 
   expect(legs).toEqual(['b.img']);
 });
 
-it('alerts again when a second filesystem on a device fails', async () => {
-  const device = makeDeviceStatus();
-  const failure = {
-    kind: 'filesystem-failed',
-    fault: 'shut-down',
-    holder: null,
-    onHost: null,
-  } as const;
-  const polls = [['/dev/nbd0p1'], ['/dev/nbd0p1', '/dev/nbd0p2']];
-  const call = (command: string): Promise<unknown> => {
-    if (command === 'events') return Promise.resolve({ lastSeq: 0, events: [] });
-    const failed = polls.shift();
-    if (failed === undefined) return Promise.reject(END_OF_SIMULATION);
-    const conditions = failed.flatMap((filesystem) =>
-      checkAttachment(device, { ...failure, filesystem }),
-    );
-    return Promise.resolve({ devices: [{ ...device, conditions }] });
-  };
-  const alerts = followAlerts({ call: call as CommandContext['call'] });
-  for (const path of ['/dev/nbd0p1', '/dev/nbd0p2']) {
-    const { value } = await alerts.next();
-    expect(value.map(({ message }) => message)).toEqual([expect.stringContaining(path)]);
-  }
-});
-
 it('repeats the alert for a lasting condition every day', async () => {
   const HOUR_MS = 3600 * 1000;
   const device = makeDeviceStatus();
-  const conditions = checkAttachment(device, {
-    kind: 'filesystem-failed',
-    fault: 'shut-down',
-    holder: null,
-    onHost: null,
-    filesystem: '/dev/nbd0',
-  });
+  const conditions = checkAttachment(device, { kind: 'missing' });
   let nowMs = 0;
   const call = (command: string, { waitMs = 0 }: { waitMs?: number }): Promise<unknown> => {
     nowMs += waitMs;

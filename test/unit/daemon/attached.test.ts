@@ -44,6 +44,7 @@ async function startDaemon(
     control,
     stateDir: join(root, 'state'),
     runtimeDir,
+    enabledUnitsDir: join(root, 'wants'),
     listen,
     metrics: null,
     engine: 'node',
@@ -74,7 +75,7 @@ it('refuses to attach if the nbd driver cannot be loaded, and suggests nbdfuse',
   client.remove();
 });
 
-it('starts an attached mirror whose state directory was deleted while no daemon was running', async () => {
+it('reports an attached mirror whose record was deleted, and keeps its name from a new device', async () => {
   const root = join(dir, 'deleted');
   const control = join(root, 'control');
   const runtimeDir = join(root, 'run');
@@ -91,8 +92,37 @@ it('starts an attached mirror whose state directory was deleted while no daemon 
   rmSync(join(root, 'state'), { recursive: true });
   const second = await startDaemon(root, control, runtimeDir);
   const { devices } = await call(control, 'status', {});
+  const other = { name: 'mounted', linear: join(root, 'other.img'), sizeBytes };
+  const [created] = await Promise.allSettled([call(control, 'create', other)]);
   await second.stop(0);
-  expect(devices.find(({ name }) => name === 'mounted')?.state).toBe('in-sync');
+  expect(devices.find(({ name }) => name === 'mounted')).toMatchObject({
+    state: 'failed',
+    conditions: [{ code: 'attachment-missing', health: 'FAILED', command: 'dmio assemble --scan' }],
+  });
+  expect(created).toMatchObject({ status: 'rejected', reason: { code: 'exists' } });
+});
+
+it('reports the devices that the host attaches at boot, until their units are disabled', async () => {
+  const root = join(dir, 'at-boot');
+  const control = join(root, 'control');
+  for (const unit of ['dmiod-attach@data', 'dmiod-attach@gone', 'dmiod-attach@data@old', 'other'])
+    writeFakeFile(join(root, 'wants', `${unit}.service`), '');
+  const daemon = await startDaemon(root, control);
+  const listConditions = async () =>
+    (await call(control, 'status', {})).devices.flatMap(({ name, conditions }) =>
+      conditions.map(({ code, health }) => `${name} ${code} ${health}`),
+    );
+  const atFirst = await listConditions();
+  await Promise.allSettled([call(control, 'attach', { name: 'data', connections: 0 })]);
+  const afterFailure = await listConditions();
+  const { devices: listed } = await call(control, 'ls', {});
+  rmSync(join(root, 'wants'), { recursive: true });
+  const whenDisabled = await listConditions();
+  await daemon.stop(0);
+  expect(atFirst).toEqual(['data attachment-missing STARTING', 'gone attachment-missing FAILED']);
+  expect(afterFailure[0]).toBe('data attachment-missing ATTENTION');
+  expect(listed.map(({ name }) => name)).toEqual(['data']);
+  expect(whenDisabled).toEqual([]);
 });
 
 describe('a stop in the middle of an attach', () => {

@@ -19,7 +19,9 @@ const sizeUpdates: unknown[] = [];
 const attachments: Partial<Attachments> = {
   listNbdPaths: (name) => (name === 'low' ? ['/dev/nbd0'] : []),
   listUsers: (name) =>
-    name === 'low' ? [{ ...({ name } as AttachedDevice), path: '/dev/nbd0' }] : [],
+    name === 'low' && manager.has(name)
+      ? [{ ...({ name } as AttachedDevice), path: '/dev/nbd0' }]
+      : [],
   forceDetach: (name) => Promise.resolve(void dropped.push(name)),
   forgetIoErrors: () => undefined,
   propagateSize: (...args) => {

@@ -1,6 +1,6 @@
-// Tests the kernel version check of `dmio doctor`.
+// Tests the checks of the kernel in `dmio doctor`.
 
-import { checkKernelVersion } from '../../../cli/local/tools/doctor.ts';
+import { checkKernelVersion, checkWatermarkBoost } from '../../../cli/local/tools/doctor.ts';
 
 it.each([
   ['6.1.0-18-amd64', 'ok'],
@@ -16,4 +16,12 @@ it.each([
     finding: `Linux ${release}`,
   });
   expect(checkKernelVersion(release).remedy === null).toBe(verdict === 'ok');
+});
+
+it.each([
+  ['0', ['ok']],
+  ['15000', ['warn']],
+  [undefined, []],
+])('rates a vm.watermark_boost_factor of %s as %s', (factor, verdicts) => {
+  expect(checkWatermarkBoost(factor).map(({ verdict }) => verdict)).toEqual(verdicts);
 });
