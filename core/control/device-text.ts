@@ -75,7 +75,6 @@ export function adviseOnDevice(reason: DeviceReason, name: string): Advice {
       `dmio remove ${device} && dmio assemble LEG`,
     );
   if (error?.refusal !== undefined && 'advice' in error.refusal) return error.refusal.advice;
-  if (error?.refusal?.code === 'needs-migration') return advise(message);
   if (error !== null) return advise(message, 'To retry', `dmio resume ${device}`);
   if (reason.code === 'unrecoverable-corruption') {
     const [leg] = reason.inactiveLegs;

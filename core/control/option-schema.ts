@@ -14,14 +14,5 @@ const shape = Object.fromEntries(
   OPTION_LIST.map((option) => [option.key, toSchema(option).optional()]),
 );
 
-/** The options in a control request. */
+/** The options in a control request or a device record. */
 export const optionsSchema = z.strictObject(shape) as z.ZodType<GivenOptions, GivenOptions>;
-
-/** The options in a device record. Version 1.0.0-rc.1 stored values of `slowLeg` that no longer apply. */
-export const storedOptionsSchema = z.strictObject({
-  ...shape,
-  slowLeg: z
-    .string()
-    .transform(() => 'report')
-    .optional(),
-}) as z.ZodType<GivenOptions, GivenOptions>;

@@ -41,8 +41,6 @@ export type Refusal =
     }
   /** The superblocks list `legs` as in sync, but those legs are missing from the device record. */
   | { readonly code: 'unrecorded-legs'; readonly legs: readonly string[] }
-  /** This version cannot start the mirror. `leg` is in sync, and can be copied to a new mirror. */
-  | { readonly code: 'needs-migration'; readonly leg: string }
   /** The leg contains data, and the command needs `--force`. */
   | { readonly code: 'leg-has-data'; readonly leg: string }
   /** Another mirror can be assembled from the leg, so not even `--force` overwrites it. */

@@ -146,11 +146,11 @@ export function getRecordedStatus(
 
 /** Returns the status fields that follow from the definition of a device, if that is known. */
 export function describeDefinition(
-  definition: (DeviceDefinition & Pick<DeviceRecord, 'unsupported'>) | null,
+  definition: DeviceDefinition | null,
 ): Pick<DeviceStatus, 'target' | 'uuid' | 'readOnly' | 'metadata' | 'leg' | 'role' | 'forward'> {
   if (definition === null) return { target: null, uuid: null, readOnly: false, metadata: null };
-  const { spec, forward, mirrorUuid, readOnly, unsupported } = definition;
-  const location = readOnly || unsupported !== undefined ? 'none' : 'internal';
+  const { spec, forward, mirrorUuid, readOnly } = definition;
+  const location = readOnly ? 'none' : 'internal';
   return {
     target: spec.kind,
     uuid: forward?.mirrorUuid ?? mirrorUuid,

@@ -296,7 +296,7 @@ export class Daemon {
       daemon.attachments.loadState();
       daemon.server.clients.load();
       await takeVerifiers(store.verifiersPath, daemon.manager.verifiers, log);
-      const devices = await daemon.listKnownDevices();
+      const devices = new Map(daemon.store.loadAll().map((entry) => [entry.name, entry]));
       daemon.markStarting(devices);
       await daemon.startServing(settings);
       log.info(engine.fields, engine.message);
@@ -517,24 +517,6 @@ export class Daemon {
     this.isUnlocked = true;
     this.store.close();
     for (const server of this.controlServers) server.close();
-  }
-
-  private async listKnownDevices(): Promise<KnownDevices> {
-    const all = [...this.store.loadAll()];
-    const restartable = all.filter(({ record }) => record?.restart !== false);
-    for (const { name } of all.filter((entry) => !restartable.includes(entry))) {
-      this.log.info(
-        { device: name },
-        'deleting the device record, because 1.0.0-rc.1 assembled the device with --no-restart',
-      );
-      await this.store.removeRecord(name).catch((error: unknown) => {
-        this.log.warn(
-          { device: name, why: describeError(error) },
-          'cannot delete the device record',
-        );
-      });
-    }
-    return new Map(restartable.map((entry) => [entry.name, entry]));
   }
 
   /** Lists the devices as starting, so that their clients and commands wait for `startDevices`. */

@@ -16,7 +16,7 @@ import type { DeviceReason } from '../../core/control/status.ts';
 import { type DeviceSpec, withLegs } from './spec/spec.ts';
 import { removeFileDurably, AtomicFile } from './atomic-file.ts';
 import type { StateCopies } from './copies.ts';
-import { StateFileDir } from './mirror-state-files.ts';
+import type { StateFileDir } from './mirror-state-files.ts';
 import { parseStateJson } from '../host/os/state-reader.ts';
 import { getErrorCode, describeError } from '../host/os/system-error.ts';
 import { withTimeout } from '../host/os/timing.ts';
@@ -24,11 +24,10 @@ import type { LegRecord, SuperblockUpdate } from '../../core/mirror/superblock/u
 import type { Superblock } from '../../core/mirror/format/superblock.ts';
 import type { Writer } from '../../core/nbd/writer.ts';
 import { legKeySchema, type LegKey } from './leg-keys.ts';
-import { storedOptionsSchema } from '../../core/control/option-schema.ts';
+import { optionsSchema } from '../../core/control/option-schema.ts';
 import type { GivenOptions } from '../../core/control/options.ts';
 import { deviceSpecSchema } from './spec/schema.ts';
 import { accessRulesSchema } from '../nbd/server/access.ts';
-import { assert } from '../../core/base/assert.ts';
 
 const FORMAT = 3;
 const HUNG = 'the write hangs';
@@ -98,13 +97,12 @@ const deviceRecordSchema = z.strictObject({
   name: z.string(),
   spec: deviceSpecSchema,
   readOnly: z.boolean(),
-  options: storedOptionsSchema,
+  options: optionsSchema,
   blockBytes: count.optional(),
   writer: z
     .strictObject({ id: z.string(), number: count, isEpochFixed: z.literal(true).optional() })
     .optional(),
   takenOver: z.strictObject({ leg: z.string(), detail: z.string().nullable() }).optional(),
-  restart: z.literal(false).optional(),
   forward: forwardSchema.optional(),
   mirrorUuid: z.string().nullable(),
   legs: z.array(listedLegSchema),
@@ -163,13 +161,6 @@ export interface DeviceFile extends DeviceDefinition {
    * programs when a leg returns.
    */
   readonly left?: Readonly<Record<string, WriteStamp>> | undefined;
-  /**
-   * Set by `dmio assemble --no-restart` of 1.0.0-rc.1. Pacemaker may have started that mirror on the
-   * other host since, so the daemon deletes such a record instead of starting the mirror.
-   */
-  readonly restart?: false | undefined;
-  /** Set if 1.0.0-rc.1 has recorded a writable mirror without superblocks, which never starts. */
-  readonly unsupported?: { readonly name: string; readonly stateFileDir?: string };
 }
 
 /** A device record combined with the leg states from the mirror state file. */
@@ -218,16 +209,7 @@ export function parseDeviceFile(text: string, name: string): DeviceFile {
   if (file.name !== name) throw new Error(`it belongs to another device, "${file.name}"`);
   if ((file.spec.kind === 'forward') !== (file.forward !== undefined))
     throw new Error('"spec" and "forward" contradict each other');
-  const { metadata, ...spec } = file.spec;
-  if (metadata?.mode === 'external') {
-    const unsupported = {
-      name: `external metadata in ${metadata.dir}`,
-      stateFileDir: metadata.dir,
-    };
-    return { ...file, spec, unsupported };
-  }
-  if (metadata?.mode === 'core' && !file.readOnly)
-    return { ...file, spec, unsupported: { name: 'the core log' } };
+  const { metadata: _, ...spec } = file.spec;
   return { ...file, spec };
 }
 
@@ -236,12 +218,10 @@ export function loadDeviceRecord(
   { legs, ...file }: DeviceFile,
   stateFiles: StateFileDir,
 ): DeviceRecord {
-  const { mirrorUuid, unsupported } = file;
+  const { mirrorUuid } = file;
   if (mirrorUuid === null) return { ...file, mirror: null };
-  const otherDir = unsupported?.stateFileDir;
-  const dir = otherDir === undefined ? stateFiles : new StateFileDir(otherDir);
   try {
-    return { ...file, mirror: buildMirrorState(legs, dir.read(mirrorUuid)) };
+    return { ...file, mirror: buildMirrorState(legs, stateFiles.read(mirrorUuid)) };
   } catch (error) {
     return { ...file, mirror: buildMirrorState(legs, null), stateError: describeError(error) };
   }
@@ -564,9 +544,8 @@ export class DeviceRecordWriter {
   }
 }
 
-/** Adds `spec.metadata`, which follows from the other fields, but which 1.0.0-rc.1 requires. */
+/** Adds `spec.metadata`, which follows from the other fields, but which 1.0.0-rc.2 requires after a downgrade. */
 function serialize(file: DeviceFile): Buffer {
-  assert(file.unsupported === undefined, 'the record of an unsupported mirror must stay unchanged');
   const metadata = file.spec.kind === 'mirror' ? { mode: file.readOnly ? 'core' : 'native' } : null;
   const stored = { ...file, spec: { ...file.spec, metadata } };
   return Buffer.from(`${JSON.stringify(stored, null, 2)}\n`);

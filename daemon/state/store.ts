@@ -264,11 +264,8 @@ export class StateStore {
    * is safe while records are being written, because they are replaced atomically.
    */
   loadAll(): readonly LoadedRecord[] {
-    // No device name begins with a hyphen. 1.0.0-rc.1 has used such files for removed devices.
     const toNames = (files: readonly string[]): readonly string[] =>
-      files
-        .filter((file) => file.endsWith(SUFFIX) && !file.startsWith('-'))
-        .map((file) => file.slice(0, -SUFFIX.length));
+      files.filter((file) => file.endsWith(SUFFIX)).map((file) => file.slice(0, -SUFFIX.length));
     const stored = toNames(this.copies.list(this.dir));
     // The record of a managed mirror may never have reached the disk.
     const unwritten = toNames(this.copies.listCopies(this.dir)).filter(

@@ -8,12 +8,11 @@
 //
 // To assemble a mirror is to start it from its metadata. That metadata is at the end of each leg.
 // To fence a host is to make sure that it can no longer write.
-import { cpSync, mkdirSync, readdirSync, writeFileSync, existsSync } from 'node:fs';
+import { cpSync, mkdirSync, readdirSync, rmSync, writeFileSync, existsSync } from 'node:fs';
 import { hostname } from 'node:os';
 import { join } from 'node:path';
 
 import { call } from '../../cli/client/connection.ts';
-import { markNoRestart } from '../support/formats/no-restart.ts';
 import { Prng } from '../support/util/prng.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
 import { readLegData } from '../support/process/sandbox.ts';
@@ -217,7 +216,7 @@ it('waits for an unreachable host, continues after fencing, and re-adds the leg 
   await b.write(oracle);
   expect((await b.status()).legs[0]?.outOfSyncBytes).toBeLessThan(32 * MIB);
 
-  markNoRestart(join(a.dir, 'state'), 'data');
+  rmSync(join(a.dir, 'state/devices/data.json'));
   await a.start();
   expect((await a.dmio('status data')).code).toBe(4);
   await b.ok('wait data --in-sync');

@@ -17,7 +17,6 @@ import {
   waitUntil,
   write,
 } from '../support/daemon/in-process.ts';
-import { markNoRestart } from '../support/formats/no-restart.ts';
 import { runOrThrow } from '../support/process/run.ts';
 
 needs('mounts');
@@ -58,9 +57,7 @@ describe.each<[string, () => unknown, () => unknown]>([
       start(`engine = "${engine}"`, runtime === 'with' ? path('run') : undefined);
     await startDaemon();
     await create();
-    await ok('create temporary --mirror c.img d.img --size 1M');
     await stop();
-    markNoRestart(path('state'), 'temporary');
     await breakDir();
 
     await startDaemon();

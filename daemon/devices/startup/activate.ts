@@ -48,7 +48,6 @@ import { openStateFile } from '../start-plan/state-file.ts';
 import { startLocalRuntime, startWorkerRuntime } from './start-runtime.ts';
 import { adoptNewerLegs } from './newer-legs.ts';
 import { checkNotOutdated } from './outdated-legs.ts';
-import { checkRecordSupported } from './unsupported-record.ts';
 
 /**
  * Says whether the starting device already has a record, and what happens if the record cannot be
@@ -76,7 +75,6 @@ export async function startRecordedDevice(
   stored: DeviceRecord,
   context: DeviceContext,
 ): Promise<Device> {
-  await checkRecordSupported(stored, context);
   const { takenOver, readOnly } = stored;
   if (takenOver !== undefined) {
     const reason = takenOver.detail ?? 'that host has written its superblock to the leg';

@@ -13,10 +13,7 @@ export const deviceSpecSchema = z.discriminatedUnion('kind', [
     kind: z.literal('mirror'),
     sectors: specSectors,
     regionSectors: z.int().refine(isValidRegionSize),
-    metadata: z.discriminatedUnion('mode', [
-      z.strictObject({ mode: z.enum(['native', 'core']) }),
-      z.strictObject({ mode: z.literal('external'), dir: z.string() }),
-    ]),
+    metadata: z.strictObject({ mode: z.enum(['native', 'core']) }),
     legs: z.array(legName).min(1).max(MAX_REGIONS),
   }),
   z.object({

@@ -13,7 +13,6 @@ import {
   readdirSync,
   readFileSync,
   readlinkSync,
-  writeFileSync,
   rmSync,
   statSync,
 } from 'node:fs';
@@ -399,18 +398,6 @@ describe('dmio assemble', () => {
     await ok('remove data');
     expect(readFileSync('a.img').equals(before)).toBe(true);
   });
-});
-
-it('starts a mirror whose record has the slow-leg rule of 1.0.0-rc.1', async () => {
-  await startMirror();
-  await stop();
-  const file = path('state/devices/data.json');
-  const record = JSON.parse(readFileSync(file, 'utf8')) as { options: Record<string, unknown> };
-  record.options['slowLeg'] = 'eject=10/30';
-  writeFileSync(file, JSON.stringify(record));
-  await start();
-  await waitForSync();
-  expect((await getOptions()).slowLeg).toBe('report');
 });
 
 it('lists in the help of dmio set exactly the options that can change at run time', async () => {

@@ -1,18 +1,9 @@
 // Runs on the data that released versions have written (docs/reference/compatibility.md). If one of
 // these tests fails, an upgrade would break for those users: change the product, and not the fixture.
-import {
-  renameSync,
-  truncateSync,
-  readdirSync,
-  readFileSync,
-  rmSync,
-  writeFileSync,
-} from 'node:fs';
+import { readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 
 import {
-  createLinear,
   restart,
-  dmio as runDmio,
   examine,
   expectIo,
   expectRefused,
@@ -30,10 +21,6 @@ import { FIXTURES, unpackFixture } from '../../support/formats/fixture.ts';
 import { getPeerAddress } from '../../support/process/peers.ts';
 import { dmio, startDaemon } from '../../support/process/programs.ts';
 import { runSync } from '../../support/process/run.ts';
-import { runMigration } from '../../support/daemon/migration.ts';
-import { readPersistentKey } from '../../../daemon/legs/identity.ts';
-import { openLegReadOnly } from '../../../daemon/legs/open-leg.ts';
-import { createNodeLoop } from '../../../daemon/host/os/timing.ts';
 
 const readJson = async (line: string): Promise<unknown> => JSON.parse(await ok(line, '--json'));
 const CONTENT = ['read -P 2 0 1M', 'read -P 0 1M 1M', 'read -P 3 2M 32K'];
@@ -179,96 +166,11 @@ describe('the formats that 1.0.0-rc.2 has extended', () => {
   });
 });
 
-describe('a mirror that 1.0.0-rc.1 has run without superblocks', () => {
-  const RECORD = 'state/devices/data.json';
-  const readRecord = () => JSON.parse(readFileSync(RECORD, 'utf8')) as { spec: object };
-  const editRecord = (fields: object): void =>
-    writeFileSync(RECORD, JSON.stringify({ ...readRecord(), ...fields }));
-
-  // In the fixture, b.img is stale. The legs are identified by their inodes, which the archive cannot keep.
-  beforeEach(async () => {
-    unpackFixture('1.0.0-rc.1', 'external', path(''));
-    const keys: Record<string, string> = {};
-    for (const leg of ['a.img', 'b.img'].map(path)) {
-      const device = await openLegReadOnly(leg, createNodeLoop());
-      keys[leg] = await readPersistentKey(device);
-      await device.close();
-    }
-    editRecord({ keys });
-  });
-
-  it('is refused by name and left unchanged, while other devices start', async () => {
-    const files = [
-      RECORD,
-      'a.img',
-      'b.img',
-      ...readdirSync('metadata').map((name) => `metadata/${name}`),
-    ];
-    const before = files.map((file) => readFileSync(file));
-    await start();
-    await createLinear('other');
-    await restart();
-    expect((await status('other')).state).toBe('in-sync');
-    await expectRefused(
-      1,
-      `mirror data uses external metadata in ${path('metadata')}`,
-      'resume data',
-    );
-    expect((await runDmio('status --check')).code).toBe(12);
-    expect(files.filter((file, i) => before[i]?.equals(readFileSync(file)) !== true)).toEqual([]);
-    expect(await ok('remove data')).not.toContain('To start it again');
-    expect(readdirSync('state/devices')).toEqual(['other.json']);
-  });
-
-  it.each<[string, () => void]>([
-    ['is unchanged', () => undefined],
-    ['is larger than the mirror', () => truncateSync('a.img', 8 * MIB)],
-    [
-      'has swapped names with the stale leg',
-      () => {
-        renameSync('a.img', 'away');
-        renameSync('b.img', 'a.img');
-        renameSync('away', 'b.img');
-      },
-    ],
-  ])('is migrated by the printed steps if the in-sync leg %s', async (_, change) => {
-    change();
-    await start();
-    await runMigration((await status()).reason ?? '', 4 * MIB);
-    await expectIo('data', ...CONTENT);
-    expect(await status()).toMatchObject({ state: 'in-sync', sizeBytes: 4 * MIB });
-  });
-
-  it.each(['a.img', 'metadata'])('names no leg to copy if %s is missing', async (file) => {
-    rmSync(file, { recursive: true });
-    await start();
-    expect((await status()).reason).toContain('No available leg is known to be in sync');
-  });
-
-  it('is refused with the core log, unless the record stands for a removed device', async () => {
-    editRecord({ spec: { ...readRecord().spec, metadata: { mode: 'core' } } });
-    writeFileSync('state/devices/-1 old.json', JSON.stringify({ ...readRecord(), name: '-1 old' }));
-    await start();
-    expect((await status()).reason).toContain('uses the core log');
-    await ok('remove data');
-    expect(await ok('ls')).toBe('no devices\n');
-  });
-
-  it('cannot be assembled or created again', async () => {
-    for (const command of ['assemble', 'create new --mirror'])
-      await expectRefused(
-        2,
-        'no longer supported',
-        `${command} a.img --metadata external:metadata`,
-      );
-  });
-});
-
 it.each([
-  ['--metadata internal', 'native'],
+  ['--checksums on', 'native'],
   ['--read-only', 'core'],
 ])(
-  'records a mirror that was created with %s in the form that 1.0.0-rc.1 requires',
+  'records a mirror that was created with %s in the form that 1.0.0-rc.2 requires',
   async (flags, mode) => {
     writeFileSync('a.img', Buffer.alloc(MIB));
     await start();
