@@ -24,6 +24,7 @@ import {
   type DeviceDefinition,
   type DeviceRecordWriter,
 } from '../state/device-record.ts';
+import { describeError } from '../host/os/system-error.ts';
 import { RemoteLeg } from '../nbd/remote/leg.ts';
 import { computeSpareBytes, listGrownLegs } from '../legs/grown-legs.ts';
 import { extendPeerLegs } from './peers/legs.ts';
@@ -39,11 +40,7 @@ import { saveWriteStamps } from '../legs/inspect/write-stamps.ts';
 import { describeDefinition } from './failed-device.ts';
 import type { DeviceContext } from './context.ts';
 import type { TakenOver } from '../../core/base/reasons.ts';
-import {
-  adviseOnPlainDisks,
-  describeDeviceReason,
-  deviceReasonFields,
-} from '../../core/control/device-text.ts';
+import { adviseOnPlainDisks, deviceReasonFields } from '../../core/control/device-text.ts';
 import { describeLegRecovery, legReasonFields } from '../../core/control/leg-text.ts';
 import { mergeOptions, withDefaults } from '../../core/control/options.ts';
 import type { SnapshotStatus } from '../../core/base/snapshots.ts';
@@ -51,7 +48,7 @@ import { sectorsFloor } from '../../core/base/units.ts';
 import type { DeviceKind } from '../../core/control/commands.ts';
 import { listPeerAliases } from '../nbd/remote/peers.ts';
 import { StandingReporter } from './standing-reporter.ts';
-import { StateCatchUp } from './state-catch-up.ts';
+import { StateFileKeeper } from './state-file-keeper.ts';
 import { findLabelState } from '../legs/label.ts';
 
 /**
@@ -90,7 +87,8 @@ export class Device {
   /** The connection to the serving host, or null unless the device forwards its clients. */
   readonly forwarding: Forwarding | null;
   readonly standings: StandingReporter = new StandingReporter(this);
-  readonly stateCatchUp: StateCatchUp;
+  /** Null unless the device is a writable mirror. */
+  readonly stateFile: StateFileKeeper | null;
   private currentState: ManagementState = { kind: 'active' };
   private readonly autoReAdd: AutoReAdd;
   private readonly removedDisks: RemovedDiskWatcher;
@@ -115,14 +113,9 @@ export class Device {
     this.currentLegs = currentLegs;
     this.recordWriter = recordWriter;
     this.store = context.store;
-    const stateFiles = this.kind === 'mirror' ? context.store.stateFiles : null;
-    this.stateCatchUp = new StateCatchUp(this, stateFiles);
-    recordWriter.onDeviceStarted();
-    recordWriter.onHealthChange = (errorText) => {
-      this.stateCatchUp.check();
-      if (errorText !== null) log.error({ device: name }, describeDeviceReason(errorText, name));
-      else log.info({ device: name }, 'the device record is writable again');
-    };
+    const mirrorUuid = this.kind === 'mirror' ? definition.mirrorUuid : null;
+    this.stateFile =
+      mirrorUuid === null ? null : new StateFileKeeper(this, mirrorUuid, context.store.stateFiles);
     currentLegs.timeouts.getOption = () => this.definition.options.legTimeout;
     if (currentLegs.stateFile !== null) currentLegs.stateFile.timeouts = currentLegs.timeouts;
     // The call fails if the device has already stopped.
@@ -137,7 +130,7 @@ export class Device {
       preallocates: this.definition.options.preallocate === true,
       legList: new PersistedLegList(recordWriter, runner),
       publish: (event) => context.publish(name, event),
-      saveRecord: () => recordWriter.save(),
+      recordWriter,
       extendPeerLeg: (host, sectors, bytes) => extendPeerLegs(name, [{ host, sectors }], bytes),
     });
     const isAutomatic = reAddPolicy.isAutomatic && this.kind === 'mirror';
@@ -152,7 +145,7 @@ export class Device {
     // produces no event that would trigger the re-add.
     this.autoReAdd.schedule();
     void this.standings.report();
-    this.stateCatchUp.check();
+    this.stateFile?.check();
     this.removedDisks = new RemovedDiskWatcher({
       name,
       runner,
@@ -284,7 +277,7 @@ export class Device {
       this.recordWriter.writeError ??
       (state === 'failed' ? failure : (warning ?? this.currentLegs.stateFileError));
     // A failed write of the state file raises no event.
-    if (reason?.code === 'state-file-unwritable') this.stateCatchUp.check();
+    if (reason?.code === 'state-file-unwritable') this.stateFile?.check();
     const options = withDefaults(
       runtimeStatus.keepsChecksums
         ? { ...this.definition.options, checksums: 'on' }
@@ -396,7 +389,7 @@ export class Device {
 
   onMirrorEvent(event: MirrorEvent): void {
     this.legManager.onMirrorEvent(event);
-    this.stateCatchUp.check();
+    this.stateFile?.check();
     if (event.kind !== 'device-failed') {
       void this.standings.report();
       this.autoReAdd.schedule();
@@ -405,8 +398,7 @@ export class Device {
     }
     this.autoReAdd.stop();
     this.changeState({ kind: 'taken-over', cause: event.cause });
-    // The record writer logs a failed write and reports it in the status.
-    this.recordWriter.saveTakeover(event.cause).catch(() => undefined);
+    void this.recordWriter.saveTakeover(event.cause);
   }
 
   progress(): number {
@@ -441,7 +433,7 @@ export class Device {
   async stopLegChanges(): Promise<void> {
     this.autoReAdd.stop();
     this.standings.stop();
-    this.stateCatchUp.stop();
+    this.stateFile?.stop();
     this.removedDisks.stop();
     this.truncationWatcher.stop();
     await Promise.all([this.legManager.stop(), this.forwarding?.stop()]);
@@ -456,13 +448,15 @@ export class Device {
    */
   async shutDown(): Promise<string | undefined> {
     await this.stopLegChanges();
-    // A hung write to the state file would keep the mirror from stopping.
-    if (isManagedExternally(this.definition) && !(await this.store.canRecord()))
-      this.stateCatchUp.releaseStateFile();
+    if (isManagedExternally(this.definition))
+      await this.store.checkResponsive('update the state file').catch((error: unknown) => {
+        this.log.warn({ device: this.name }, describeError(error));
+        this.stateFile?.release();
+      });
     await this.exported.beginShutdown();
     const errno = await this.runner.drainAndStop();
     // The call fails if the I/O thread has died.
-    await this.stateCatchUp.updateCopy().catch(() => undefined);
+    await this.stateFile?.updateCopy().catch(() => undefined);
     const isExempt = this.currentLegs.isReadOnly || this.state.kind === 'taken-over';
     return isExempt ? undefined : describeShutdownError(errno);
   }

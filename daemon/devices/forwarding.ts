@@ -263,9 +263,9 @@ export class Forwarding {
   }
 
   /**
-   * Applies `decideContact` to the state of another host, durably updates the pointer, and
+   * Applies `decideContact` to the state of another host, updates the pointer, and
    * returns the decision. A grant is not recorded, because the granting host keeps it.
-   * @throws ControlError if that host has another mirror, or the record cannot be written
+   * @throws ControlError if that host has another mirror
    */
   async learn(state: HostState): Promise<ReturnType<typeof decideContact>> {
     const { record, device } = this;
@@ -307,18 +307,17 @@ export class Forwarding {
       (state): state is ServingState => state.role === 'serve' && state.epoch > this.record.epoch,
     );
     if (server === undefined || signal.aborted) return;
-    // The status reports a record that cannot be written.
-    await this.adoptServer(server).catch(() => undefined);
+    await this.adoptServer(server);
     await this.disconnect();
     this.wake();
   }
 
-  /** Changes the definition, and writes the record if it differs. @throws ControlError with code `io` */
+  /** Changes the definition, and saves the record if it differs. */
   private async save(definition: DeviceDefinition): Promise<void> {
     const { device } = this;
-    if (isDeepStrictEqual(definition, device.definition) && !device.recordWriter.writeError) return;
+    if (isDeepStrictEqual(definition, device.definition)) return;
     device.definition = definition;
-    await device.recordWriter.waitUnlessHung(device.recordWriter.replace(definition));
+    await device.recordWriter.save({ definition });
   }
 
   private async run(signal: AbortSignal): Promise<void> {
@@ -396,8 +395,7 @@ export class Forwarding {
         { device: name },
         'this host was declared lost, so its clients can no longer write',
       );
-    // The status reports a record that cannot be written.
-    await this.save(withRevocation(definition, isRevoked)).catch(() => undefined);
+    await this.save(withRevocation(definition, isRevoked));
   }
 
   /**

@@ -121,9 +121,9 @@ export class DeviceManager {
     this.server = options.server;
     this.log = options.log;
     this.closing = new ClosingDevices(options.log);
-    const { copies } = options.store;
-    this.events = new EventLog(options.store.eventsPath, copies);
-    this.incidents = new IncidentLog(options.store.incidentsDir, copies);
+    const { cache } = options.store;
+    this.events = new EventLog(options.store.eventsPath, cache);
+    this.incidents = new IncidentLog(options.store.incidentsDir, cache);
     this.context = {
       ...options,
       daemon: {
@@ -146,7 +146,7 @@ export class DeviceManager {
     this.transfers = new TransferLog(
       options.store.transfersDir,
       (name, event) => this.publish(name, event),
-      copies,
+      cache,
     );
   }
 
@@ -271,7 +271,7 @@ export class DeviceManager {
     // A device whose start was in progress can appear while the others stop.
     for (let left = this.devices.listRunning(); left.length > 0; left = this.devices.listRunning())
       await Promise.all(left.map((device) => queue.run(() => stop(device))));
-    await withChangeTimeout(this.incidents.flush().then(() => this.events.flush()));
+    await withChangeTimeout(this.events.flush().then(() => this.options.store.cache.drain()));
     return this.unflushed;
   }
 
@@ -549,9 +549,7 @@ export class DeviceManager {
     const fields = { device, event: kind, eventNr, ...(leg !== null && { leg }) };
     this.log[EVENT_TYPES[kind].level](fields, message);
     this.events.add({ device, eventNr, kind, leg, message, details });
-    this.incidents.record(device, event, message).catch((error: unknown) => {
-      this.log.warn({ device }, toErrorInfo(error).message);
-    });
+    void this.incidents.record(device, event, message);
     this.notifier.notify(device);
   }
 }

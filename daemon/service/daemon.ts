@@ -5,7 +5,7 @@
  * socket for `dmio`, and monitoring. A device is defined by its record in the state directory.
  */
 import { dirname } from 'node:path';
-import { createNodeLoop, NODE_CLOCK, withTimeout } from '../host/os/timing.ts';
+import { createNodeLoop, NODE_CLOCK } from '../host/os/timing.ts';
 import { NATIVE_MEMORY } from '../host/os/aligned-memory.ts';
 import type { ControlRequest } from '../../core/control/messages.ts';
 import { ExportTable } from '../../core/export/export-table.ts';
@@ -28,7 +28,6 @@ import { LateLegWatcher } from '../devices/startup/late-legs.ts';
 import { adoptNewerLegs } from '../devices/startup/newer-legs.ts';
 import { IncomingTransfers } from '../devices/snapshots/incoming.ts';
 import { DeviceManager } from '../devices/manager.ts';
-import { watchStateDir } from '../devices/state-watch.ts';
 import type { ReAddPolicy } from '../devices/membership/auto-re-add.ts';
 import { StatsHistory } from '../devices/monitoring/stats-history.ts';
 import {
@@ -51,7 +50,7 @@ import type { ListenAddress } from '../nbd/server/address.ts';
 import { NbdServer } from '../nbd/server/server.ts';
 import { DEFAULT_SERVER_LIMITS, reserveForPeers, type ServerLimits } from '../nbd/server/limits.ts';
 import { openContacts, recordContact } from '../nbd/remote/contacts.ts';
-import { openConnectionLedger } from '../nbd/remote/ledger.ts';
+import { openConnectionLedger, type LedgerCache } from '../nbd/remote/ledger.ts';
 import { loadTlsCredentials } from '../nbd/tls/credentials.ts';
 import { HANDSHAKE_THREADS } from '../nbd/tls/handshake-threads.ts';
 import { loadPeerKeys, toPeerCredentials, type PeerKeys } from '../nbd/tls/peer-keys.ts';
@@ -59,6 +58,7 @@ import { TlsTerminator } from '../nbd/tls/terminator.ts';
 import { setThreadLimits } from '../engine/worker/threads.ts';
 import { readFdLimit, withReservedFds } from '../host/os/reserve-fds.ts';
 import { removeStaleSocket } from '../nbd/server/unix-socket.ts';
+import { replaceWithoutSync } from '../state/atomic-file.ts';
 import { StateStore } from '../state/store.ts';
 import type { LoadedRecord } from '../state/store.ts';
 import { describeError } from '../host/os/system-error.ts';
@@ -284,12 +284,16 @@ export class Daemon {
    * @throws ControlError
    */
   static async start(settings: DaemonSettings, log: DaemonLog): Promise<Daemon> {
-    const { control, stateDir } = settings;
+    const { control, stateDir, runtimeDir } = settings;
     const engine = await selectEngine(settings.engine);
     await StateStore.checkNoKilledDaemon(stateDir);
     if (control !== null) await removeStaleSocket(control, 'control socket');
-    const store = StateStore.open(stateDir, undefined, settings.runtimeDir);
-    openConnectionLedger(stateDir, log, store.copies);
+    const store = StateStore.open(stateDir, { runtimeDir, log });
+    openConnectionLedger(
+      stateDir,
+      log,
+      runtimeDir === undefined ? undefined : toLedgerCache(store),
+    );
     openContacts(stateDir, log);
     const daemon = new Daemon(settings, store, engine.name, log);
     try {
@@ -304,7 +308,6 @@ export class Daemon {
       daemon.started = withReservedFds(() => daemon.startDevices(devices)).then(() => {
         if (daemon.stopping === undefined) log.info({}, 'ready');
       });
-      void watchStateDir(daemon.manager, store, daemon.running.signal);
       return daemon;
     } catch (error) {
       await daemon.stop();
@@ -500,7 +503,6 @@ export class Daemon {
     });
     if (this.handover.isLeaving) await departure.yieldRights();
     const unflushed = await this.manager.stopAll(0);
-    await withTimeout(this.store.copies.flush(), this.store.hangTimeoutMs);
     if (!this.isUnlocked)
       await saveVerifiers(this.store.verifiersPath, this.manager.verifiers, this.log);
     this.unlock();
@@ -612,6 +614,14 @@ export class Daemon {
     this.history.start();
     this.log.info({ control: path }, 'accepting commands');
   }
+}
+
+function toLedgerCache({ cache }: StateStore): LedgerCache {
+  return {
+    read: (path) => cache.copies.read(path),
+    save: (path, bytes) =>
+      void cache.writeBehind(path, bytes, () => replaceWithoutSync(path, bytes)),
+  };
 }
 
 /** Returns the directory for the private sockets of attachments and transfers. */

@@ -1,9 +1,8 @@
 // Crash-safe replacement and removal of small files, such as those in the state directory.
 
-import { constants, fstat } from 'node:fs';
-import { mkdir, open, rename, stat, unlink } from 'node:fs/promises';
+import { constants } from 'node:fs';
+import { mkdir, open, rename, rm, stat, unlink, writeFile } from 'node:fs/promises';
 import { basename, dirname, join } from 'node:path';
-import { promisify } from 'node:util';
 
 export const TEMPORARY_SUFFIX = '.tmp';
 /**
@@ -51,7 +50,7 @@ export class AtomicFile {
    *   not be durable yet
    * @throws the error from the filesystem
    */
-  async replace(text: string, onReplaced: () => void): Promise<void> {
+  async replace(text: string, onReplaced?: () => void): Promise<void> {
     const temporary = `${this.path}${TEMPORARY_SUFFIX}`;
     const bytes = Buffer.from(text);
     try {
@@ -70,7 +69,7 @@ export class AtomicFile {
       await writeAndSync(temporary, bytes);
     }
     await rename(temporary, this.path);
-    onReplaced();
+    onReplaced?.();
     await syncDir(dirname(this.path));
     await this.reserve(bytes.length);
   }
@@ -99,6 +98,16 @@ export async function writeFileAtomic(path: string, bytes: Buffer): Promise<void
   await writeAndSync(`${path}${TEMPORARY_SUFFIX}`, bytes);
   await rename(`${path}${TEMPORARY_SUFFIX}`, path);
   await syncDir(dirname(path));
+}
+
+/**
+ * Replaces a file atomically, or deletes it if `bytes` is null. A power cut can undo that, or leave the file empty.
+ * @throws the error from the filesystem
+ */
+export async function replaceWithoutSync(path: string, bytes: Buffer | null): Promise<void> {
+  if (bytes === null) return rm(path, { force: true });
+  await writeFile(`${path}.new`, bytes, { mode: 0o600 });
+  await rename(`${path}.new`, path);
 }
 
 /**
@@ -149,17 +158,6 @@ export function isAbsent(path: string): Promise<boolean> {
     () => false,
     (error: unknown) => (error as NodeJS.ErrnoException).code === 'ENOENT',
   );
-}
-
-/** Returns true if the open file `fd` is known to have been deleted or moved away from `path`. */
-export async function hasLeftPath(fd: number, path: string): Promise<boolean> {
-  try {
-    const opened = await promisify(fstat)(fd, { bigint: true });
-    const found = await stat(path, { bigint: true });
-    return found.dev !== opened.dev || found.ino !== opened.ino;
-  } catch (error) {
-    return (error as NodeJS.ErrnoException).code === 'ENOENT';
-  }
 }
 
 /**

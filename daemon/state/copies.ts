@@ -6,30 +6,25 @@
  * is read in place of its file in only two cases:
  *
  * 1. The disk returns an I/O error for the file.
- * 2. The copy is *pending*: it has content that could not be written, and the file has not changed since.
- *    The deleted files of an attached device count as such (`undelete`). A copy from `saveBehind`
- *    is pending until the file has been written.
+ * 2. The copy is *pending*: it has content that the file has not received yet (cache.ts), and the file has not
+ *    been changed since the write failed.
  */
 import { createHash } from 'node:crypto';
-import { existsSync, readdirSync, readFileSync, rmSync } from 'node:fs';
-import { rename, rm, writeFile } from 'node:fs/promises';
+import { readdirSync, readFileSync, rmSync } from 'node:fs';
 import { basename, dirname, join, relative } from 'node:path';
 import * as z from 'zod';
+import { assert } from '../../core/base/assert.ts';
 import { parseJson } from '../../core/control/reply.ts';
 import { makeDirectory } from '../host/os/filesystem.ts';
 import { writeVolatileJson } from '../host/os/state-reader.ts';
-import { getErrorCode, isDiskError } from '../host/os/system-error.ts';
-import { SerialQueue } from '../host/os/timing.ts';
+import { getErrorCode, isDiskError, isSystemError } from '../host/os/system-error.ts';
 import { tryReadDir, tryReadFile } from '../host/os/try-read.ts';
-import { makeDirDurably, writeFileAtomic } from './atomic-file.ts';
 
-/** The interval at which a failed write to the state directory is repeated. */
-export const CATCH_UP_MS = 2000;
-/** How long a start or a change of legs waits for a write that it can do without. */
-export const HANG_MS = 5000;
-
-/** Stands for the version of a file that could not be read. */
+/** Stands for the version of a file that has not been read, or that cannot be read. */
 const ANY_VERSION = 'any';
+
+/** Matches the name that the copy of a promise (promise-files.ts) would have. */
+const PROMISE_COPY = /^(owners|outdated)%2F/;
 
 const copySchema = z.object({
   path: z.string(),
@@ -41,21 +36,13 @@ const copySchema = z.object({
 type Copy = z.infer<typeof copySchema>;
 
 /** The content of a file, or null if there is no such file. */
-type Content = Buffer | null;
+export type Content = Buffer | null;
 
 /** The copies of one state directory. All paths are those of the original files. */
 export class StateCopies {
   private readonly dirs: { readonly state: string; readonly copies: string } | null;
-  /** The content that `save` still has to write, by path. */
-  private readonly unsaved = new Map<string, Content>();
-  private readonly writes = new SerialQueue();
-  /** The latest content that `saveBehind` has been given, until its write begins. */
-  private readonly behind = new Map<string, Content>();
-  private readonly writesBehind = new SerialQueue();
-  private timer: NodeJS.Timeout | undefined;
-  private isClosed = false;
 
-  /** Without a runtime directory, no copies are kept, but `save` still repeats failed writes. */
+  /** Without a runtime directory, no copies are kept. */
   constructor(stateDir = '', runtimeDir?: string) {
     this.dirs =
       runtimeDir === undefined ? null : { state: stateDir, copies: join(runtimeDir, 'state') };
@@ -80,83 +67,34 @@ export class StateCopies {
     return requirePresent(stored);
   }
 
-  /** Like `read`, for a file that is written with `save`. Resumes the previous daemon's failed write. */
-  load(path: string): Buffer {
-    try {
-      return this.read(path);
-    } finally {
-      const copy = this.findCopy(path);
-      if (copy !== undefined && copy.supersedes !== null) this.retryLater(path, decode(copy));
-    }
-  }
-
-  /** Returns the names in a directory. @throws the error from the filesystem */
+  /**
+   * Returns the names in a directory, including those that exist only as a copy. `read` decides whether such a
+   * copy counts.
+   * @throws the error from the filesystem
+   */
   list(dir: string): readonly string[] {
+    const copied = this.listCopies(dir);
     try {
-      const names = readdirSync(dir);
+      const stored = readdirSync(dir);
       // This shows a later daemon that the copies are complete, even if there are none.
       this.keep(dir, Buffer.alloc(0));
-      return names;
+      return [...new Set([...stored, ...copied])];
     } catch (error) {
-      if (getErrorCode(error) === 'ENOENT') return [];
-      if (!isDiskError(error)) throw error;
-      const names = this.listCopies(dir);
-      if (names.length === 0 && this.findCopy(dir) === undefined) throw error;
-      return names;
+      const areCopiesComplete = copied.length > 0 || this.findCopy(dir) !== undefined;
+      if (getErrorCode(error) === 'ENOENT' || (isDiskError(error) && areCopiesComplete))
+        return copied;
+      throw error;
     }
   }
 
-  /** Returns the names of the files in a directory that have a copy. */
-  listCopies(dir: string): readonly string[] {
-    if (this.dirs === null) return [];
-    const { state, copies } = this.dirs;
-    const paths = tryReadDir(copies).map((name) => join(state, decodeURIComponent(name)));
-    return paths.filter((path) => dirname(path) === dir).map((path) => basename(path));
-  }
-
-  /** Returns the content that was last given to `keep`, without looking at the state directory. */
+  /** Returns the content of a copy, without looking at the state directory. */
   readCopy(path: string): Content {
     const copy = this.findCopy(path);
     return copy === undefined ? null : decode(copy);
   }
 
-  /**
-   * Stores `content` for the next daemon at once, and writes the file in the background without a sync, so
-   * that a frozen filesystem cannot block the caller. Returns false, and does nothing, if no copy can be kept.
-   */
-  saveBehind(path: string, content: Content): boolean {
-    if (!this.writeCopy({ path, content: encode(content), supersedes: ANY_VERSION })) return false;
-    const isQueued = this.behind.has(path);
-    this.behind.set(path, content);
-    if (isQueued) return true;
-    const write = async (): Promise<void> => {
-      const latest = this.behind.get(path) ?? null;
-      this.behind.delete(path);
-      if (this.isClosed) return;
-      if (latest === null) await rm(path, { force: true });
-      else {
-        await writeFile(`${path}.new`, latest, { mode: 0o600 });
-        await rename(`${path}.new`, path);
-      }
-      if (!this.behind.has(path)) this.keep(path, latest);
-    };
-    // After a failure, the copy stays pending.
-    this.writesBehind.run(write).catch(() => undefined);
-    return true;
-  }
-
-  /** Resolves when the writes of `saveBehind` have ended. */
-  flush(): Promise<void> {
-    return this.writesBehind.drain();
-  }
-
-  /**
-   * Runs `write`, which gives the file this `content`. After a failure, the content is kept as pending,
-   * and is written in the background until that succeeds.
-   * @throws the error of `write`
-   */
-  save(path: string, content: Content, write = () => replaceFile(path, content)): Promise<void> {
-    return this.writes.run(() => this.attempt(path, content, write));
+  isPending(path: string): boolean {
+    return (this.findCopy(path)?.supersedes ?? null) !== null;
   }
 
   /** Updates the copy of a file that has been written. */
@@ -164,63 +102,30 @@ export class StateCopies {
     this.writeCopy({ path, content: encode(content), supersedes: null });
   }
 
-  /** Updates the copy of a file that another thread has written. An unreadable file keeps its copy. */
-  refresh(path: string): void {
-    try {
-      if (this.dirs !== null) this.keep(path, readIfPresent(path));
-    } catch {
-      // The copy is now the only version.
-    }
+  /** Keeps content that is about to be written. Does not look at the state directory, whose disk may hang. */
+  keepBeforeWrite(path: string, content: Content): void {
+    this.writeCopy({ path, content: encode(content), supersedes: ANY_VERSION });
   }
 
-  /** Keeps content that could not be written to the file. The caller repeats the write. */
-  keepPending(path: string, content: Content): void {
+  /** Keeps content that could not be written. The copy stands in for the file until the file changes. */
+  keepAfterFailure(path: string, content: Content): void {
     if (this.dirs === null) return;
-    let supersedes = ANY_VERSION;
-    try {
-      supersedes = getVersion(readIfPresent(path));
-    } catch {
-      // The copy is newer than whatever the file holds.
-    }
+    const stored = tryReadContent(path);
+    const supersedes = stored === undefined ? ANY_VERSION : getVersion(stored);
     this.writeCopy({ path, content: encode(content), supersedes });
   }
 
-  /** Lets the copy of a deleted file stand in for the file, until the caller has written it again. */
-  undelete(path: string): void {
-    const copy = this.findCopy(path);
-    if (copy !== undefined && !existsSync(path)) this.keepPending(path, decode(copy));
+  /** Updates the copy of a file that another thread has written. An unreadable file keeps its copy. */
+  refresh(path: string): void {
+    const stored = this.dirs === null ? undefined : tryReadContent(path);
+    if (stored !== undefined) this.keep(path, stored);
   }
 
-  /** Stops repeating failed writes, because another daemon may now own the files. */
-  close(): void {
-    this.isClosed = true;
-    clearTimeout(this.timer);
-  }
-
-  private async attempt(path: string, content: Content, write: () => Promise<void>): Promise<void> {
-    try {
-      await write();
-    } catch (error) {
-      this.keepPending(path, content);
-      this.retryLater(path, content);
-      throw error;
-    }
-    this.unsaved.delete(path);
-    this.keep(path, content);
-  }
-
-  private retryLater(path: string, content: Content): void {
-    this.unsaved.set(path, content);
-    if (this.isClosed) return;
-    this.timer ??= setTimeout(() => void this.writes.run(() => this.retry()), CATCH_UP_MS).unref();
-  }
-
-  private async retry(): Promise<void> {
-    this.timer = undefined;
-    for (const [path, content] of [...this.unsaved]) {
-      if (this.isClosed) return;
-      await this.attempt(path, content, () => replaceFile(path, content)).catch(() => undefined);
-    }
+  private listCopies(dir: string): readonly string[] {
+    if (this.dirs === null) return [];
+    const { state, copies } = this.dirs;
+    const paths = tryReadDir(copies).map((name) => join(state, decodeURIComponent(name)));
+    return paths.filter((path) => dirname(path) === dir).map((path) => basename(path));
   }
 
   private findCopy(path: string): Copy | undefined {
@@ -231,21 +136,20 @@ export class StateCopies {
     return data?.path === path ? data : undefined;
   }
 
-  /** Returns true if the copy has been stored. */
-  private writeCopy(copy: Copy): boolean {
+  private writeCopy(copy: Copy): void {
     const copyPath = this.getCopyPath(copy.path);
-    if (copyPath === null) return false;
+    if (copyPath === null) return;
+    assert(!PROMISE_COPY.test(basename(copyPath)), 'a promise has a copy (rule 7)');
     // The absence of a device's file is not remembered, because such copies would accumulate.
     const isNeeded =
       copy.content !== null || copy.supersedes !== null || dirname(copy.path) === this.dirs?.state;
     try {
       makeDirectory(dirname(copyPath), 0o700);
       writeVolatileJson(copyPath, isNeeded ? copy : null);
-      return true;
-    } catch {
+    } catch (error) {
+      if (!isSystemError(error)) throw error;
       // Having no copy is safer than having an outdated one.
-      removeQuietly(copyPath);
-      return false;
+      removeIfPossible(copyPath);
     }
   }
 
@@ -255,17 +159,11 @@ export class StateCopies {
   }
 }
 
-async function replaceFile(path: string, content: Content): Promise<void> {
-  if (content === null) return rm(path, { force: true });
-  await makeDirDurably(dirname(path));
-  return writeFileAtomic(path, content);
-}
-
-function removeQuietly(path: string): void {
+function removeIfPossible(path: string): void {
   try {
     rmSync(path, { force: true });
-  } catch {
-    // The runtime directory is unusable too.
+  } catch (error) {
+    if (!isSystemError(error)) throw error;
   }
 }
 
@@ -275,6 +173,16 @@ function readIfPresent(path: string): Content {
   } catch (error) {
     if (getErrorCode(error) === 'ENOENT') return null;
     throw error;
+  }
+}
+
+/** Returns undefined if the file cannot be read. */
+function tryReadContent(path: string): Content | undefined {
+  try {
+    return readIfPresent(path);
+  } catch (error) {
+    if (!isSystemError(error)) throw error;
+    return undefined;
   }
 }
 

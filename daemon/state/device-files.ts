@@ -5,58 +5,58 @@ import type * as z from 'zod';
 import { ControlError } from '../../core/control/error.ts';
 import { parseStateJson, readState } from '../host/os/state-reader.ts';
 import { describeError, getErrorCode } from '../host/os/system-error.ts';
-import { SerialQueue } from '../host/os/timing.ts';
-import { isAbsent } from './atomic-file.ts';
-import { StateCopies } from './copies.ts';
+import type { StateCache } from './cache.ts';
 
-/** A cached directory with one file NAME.json for each device. */
+/** A directory of caches (cache.ts), with one file NAME.json for each device. Each file is read only once. */
 export class DeviceFiles<T> {
   private readonly dir: string;
-  private readonly copies: StateCopies;
+  private readonly cache: StateCache;
   private readonly kind: string;
   private readonly schema: z.ZodType<T>;
-  private readonly cache = new Map<string, T | null>();
-  private readonly writes = new SerialQueue();
+  private readonly contents = new Map<string, T | null>();
 
   /** @param kind names the files in messages */
-  constructor(dir: string, kind: string, schema: z.ZodType<T>, copies = new StateCopies()) {
-    this.copies = copies;
+  constructor(dir: string, kind: string, schema: z.ZodType<T>, cache: StateCache) {
+    this.cache = cache;
     this.dir = dir;
     this.kind = kind;
     this.schema = schema;
   }
 
-  /** Returns null if the device has no file. @throws if the file is unreadable or invalid */
+  /** Returns null if the device has no file. @throws ControlError if the file is unreadable or invalid */
   load(name: string): T | null {
-    if (!this.cache.has(name)) {
+    if (!this.contents.has(name)) {
       const remedy = 'Restore the file, or delete it to forget its entries';
-      const file = { path: join(this.dir, `${name}.json`), kind: this.kind, remedy };
+      const file = { path: this.getPath(name), kind: this.kind, remedy };
       const read = (path: string): T =>
-        parseStateJson(this.copies.load(path).toString(), this.schema);
-      this.cache.set(name, readState(file, read));
+        parseStateJson(this.cache.load(path).toString(), this.schema);
+      this.contents.set(name, readState(file, read));
     }
-    return this.cache.get(name) ?? null;
+    return this.contents.get(name) ?? null;
+  }
+
+  /** Like `load`, but returns null for an unusable file, which the status reports anyway. */
+  tryLoad(name: string): T | null {
+    try {
+      return this.load(name);
+    } catch (error) {
+      if (!(error instanceof ControlError)) throw error;
+      return null;
+    }
+  }
+
+  /** Changes the content at once, and writes the file behind. Null deletes the file. Never rejects. */
+  save(name: string, content: T | null): Promise<void> {
+    this.contents.set(name, content);
+    return this.cache.writeBehind(this.getPath(name), content === null ? null : encode(content));
   }
 
   /**
-   * Updates the cache at once, and then the file.
-   * @throws ControlError with code `io`. The write is then repeated in the background.
-   */
-  async save(name: string, content: T): Promise<void> {
-    this.cache.set(name, content);
-    await this.write(name, Buffer.from(`${JSON.stringify(content)}\n`)).catch((error: unknown) => {
-      throw new ControlError(
-        'io',
-        `cannot write the ${this.kind} in ${this.dir}: ${describeError(error)}`,
-      );
-    });
-  }
-
-  /**
-   * Like `save`, for a command. A failure restores the previous content.
+   * Changes the content for a command, and writes the file through.
    * @param isSufficient is called after a failed write with the content on disk, or with null if there is
    *   no file. If it returns true, the failure is ignored. For example, `acknowledge` needs no write to
    *   clear a warning that never reached the disk.
+   * @throws ControlError with code `io`, after restoring the previous content
    */
   async commit(
     name: string,
@@ -64,56 +64,37 @@ export class DeviceFiles<T> {
     isSufficient: (stored: T | null) => boolean = () => false,
   ): Promise<void> {
     const previous = this.tryLoad(name);
-    await this.save(name, content).catch(async (error: unknown) => {
-      const stored = await this.readStored(name);
-      if (stored !== undefined && isSufficient(stored)) return;
-      if (previous !== null) await this.save(name, previous).catch(() => undefined);
-      throw error;
-    });
-  }
-
-  /** Like `load`, but returns null for an unusable file, which the status reports anyway. */
-  tryLoad(name: string): T | null {
+    this.contents.set(name, content);
     try {
-      return this.load(name);
-    } catch {
-      return null;
+      await this.cache.writeThrough(this.getPath(name), encode(content));
+    } catch (error) {
+      const stored = await this.readStored(name);
+      if (stored !== undefined && isSufficient(stored)) return this.save(name, content);
+      if (previous === null) this.contents.delete(name);
+      else await this.save(name, previous);
+      const failure = `cannot write the ${this.kind} in ${this.dir}`;
+      throw new ControlError('io', `${failure}: ${describeError(error)}`);
     }
   }
 
-  /** Stores the content that another host has, if that differs. @throws as `save` */
+  /** Saves the content that another host has, if that differs. */
   async adopt(name: string, content: T | null): Promise<void> {
     if (content !== null && !isDeepStrictEqual(content, this.tryLoad(name)))
       await this.save(name, content);
   }
 
-  async remove(name: string): Promise<void> {
-    this.cache.set(name, null);
-    // A file that stays behind at worst gives a later device of this name a false warning.
-    await this.write(name, null).catch(() => undefined);
-  }
-
-  /** Writes a cached file again that another program has deleted. @throws as `save` */
-  async restoreIfDeleted(name: string): Promise<void> {
-    if (!this.cache.get(name)) return;
-    if (!(await isAbsent(join(this.dir, `${name}.json`)))) return;
-    // The content may have changed in the meantime.
-    const content = this.cache.get(name);
-    if (content) await this.save(name, content);
-  }
-
-  flush(): Promise<void> {
-    return this.writes.drain();
-  }
-
-  /** Bypasses the cache and the copy. Returns null if there is no file, and undefined if it is unusable. */
+  /** Reads the file itself, and not its copy. Returns null if there is no file, and undefined if it is unusable. */
   private readStored(name: string): Promise<T | null | undefined> {
-    return readFile(join(this.dir, `${name}.json`), 'utf8')
+    return readFile(this.getPath(name), 'utf8')
       .then((text) => parseStateJson(text, this.schema))
       .catch((error: unknown) => (getErrorCode(error) === 'ENOENT' ? null : undefined));
   }
 
-  private write(name: string, content: Buffer | null): Promise<void> {
-    return this.writes.run(() => this.copies.save(join(this.dir, `${name}.json`), content));
+  private getPath(name: string): string {
+    return join(this.dir, `${name}.json`);
   }
+}
+
+function encode(content: unknown): Buffer {
+  return Buffer.from(`${JSON.stringify(content)}\n`);
 }

@@ -6,20 +6,19 @@
  * leg. Which legs are in sync is stored separately in the mirror state file
  * (mirror-state-files.ts), which is named after the record's `mirrorUuid` field.
  */
-import { readFile } from 'node:fs/promises';
 import * as z from 'zod';
-import { ERRNO, errnoName, toErrno } from '../../core/base/errno.ts';
+import { assert } from '../../core/base/assert.ts';
+import { errnoName, toErrno } from '../../core/base/errno.ts';
 import type { TakenOver } from '../../core/base/reasons.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { NO_LEG_ERRORS } from '../../core/control/status.ts';
 import type { DeviceReason } from '../../core/control/status.ts';
 import { type DeviceSpec, withLegs } from './spec/spec.ts';
-import { removeFileDurably, AtomicFile } from './atomic-file.ts';
-import type { StateCopies } from './copies.ts';
+import { AtomicFile, isAbsent, removeFileDurably } from './atomic-file.ts';
+import type { StateCache } from './cache.ts';
 import type { StateFileDir } from './mirror-state-files.ts';
 import { parseStateJson } from '../host/os/state-reader.ts';
 import { getErrorCode, describeError } from '../host/os/system-error.ts';
-import { withTimeout } from '../host/os/timing.ts';
 import type { LegRecord, SuperblockUpdate } from '../../core/mirror/superblock/update.ts';
 import type { Superblock } from '../../core/mirror/format/superblock.ts';
 import type { Writer } from '../../core/nbd/writer.ts';
@@ -30,7 +29,6 @@ import { deviceSpecSchema } from './spec/schema.ts';
 import { accessRulesSchema } from '../nbd/server/access.ts';
 
 const FORMAT = 3;
-const HUNG = 'the write hangs';
 const count = z.int().nonnegative();
 
 /**
@@ -112,7 +110,7 @@ const deviceRecordSchema = z.strictObject({
 
 /**
  * The configuration of a device. Apart from the leg list of a mirror, it changes only through
- * `DeviceRecordWriter.replace`.
+ * `DeviceRecordWriter`.
  */
 export interface DeviceDefinition {
   readonly name: string;
@@ -287,27 +285,18 @@ export async function removeDeviceFile(path: string): Promise<void> {
 /** The parts of the state store (store.ts) that a `DeviceRecordWriter` uses. */
 interface RecordStore {
   readonly stateFiles: StateFileDir;
-  readonly copies: StateCopies;
-  readonly hangTimeoutMs: number;
-  runInOrder(name: string, change: () => Promise<void>): Promise<void>;
+  readonly cache: StateCache;
   removeRecord(name: string, definition: DeviceDefinition): Promise<void>;
 }
 
-type RecordProblem = Extract<DeviceReason, { code: 'record-unwritable' }>;
+/** What a write of the record changes, apart from the keys and write stamps, which each write includes. */
+interface RecordChange {
+  readonly definition?: DeviceDefinition;
+  readonly legs?: readonly KnownLeg[] | undefined;
+}
 
-/**
- * The only writer of one device's record, which changes when the definition or the list of legs changes.
- * At most one write is in flight. Changes that arrive during a write are combined into one further
- * write of the latest content.
- */
+/** The only writer of one device's record, which changes when the definition or the list of legs changes. */
 export class DeviceRecordWriter {
-  /**
-   * Called with the error when writing the record starts to fail or fails differently, and with
-   * null when writing succeeds again.
-   */
-  onHealthChange: (writeError: RecordProblem | null) => void = () => undefined;
-  /** The error of the last write, or null if that write succeeded. */
-  writeError: RecordProblem | null = null;
   private readonly path: string;
   private readonly store: RecordStore;
   private readonly onFileChange: (file: DeviceFile) => void;
@@ -315,13 +304,10 @@ export class DeviceRecordWriter {
   private definition: DeviceDefinition;
   private legs: readonly ListedLeg[];
   private readonly identities: LegIdentities;
-  private waiters: ((errno: number) => void)[] = [];
-  private writing = false;
   /** True if the record has been removed or belongs to another writer. Saves then succeed without writing. */
   private isRetired = false;
-  private isRunning = false;
-  /** The content that this writer has last stored, or null if the file may still be an earlier record. */
-  private written: Buffer | null = null;
+  /** False while the file may still be absent, or be the record of an earlier device. */
+  private hasWritten = false;
 
   /**
    * Creates a writer without writing anything.
@@ -345,77 +331,45 @@ export class DeviceRecordWriter {
   }
 
   /**
-   * Tells the writer that its device has started. Content that cannot be written then reaches the next
-   * daemon of this boot as a copy. Before that, a failed write may fail the start, and leaves no trace.
+   * Applies a change that a command has asked for, and writes the record through (rule 1). The record of a mirror
+   * that is managed externally is written behind instead.
+   * @throws ControlError with code `io`. The caller must then undo the change with `save`.
    */
-  onDeviceStarted(): void {
-    this.isRunning = true;
-    if (this.writeError !== null)
-      this.store.copies.keepPending(this.path, serialize(this.fileContent));
-  }
-
-  /**
-   * Durably stores a new list of legs.
-   * @throws ControlError with code `io`
-   */
-  saveLegs(legs: readonly KnownLeg[]): Promise<void> {
-    return this.replace(this.definition, legs);
-  }
-
-  /**
-   * Durably stores that another host has taken over the mirror. Later definitions keep this mark.
-   * @throws ControlError with code `io`
-   */
-  saveTakeover({ leg, detail }: TakenOver): Promise<void> {
-    if (this.definition.forward !== undefined) return Promise.resolve();
-    return this.replace({ ...this.definition, takenOver: { leg, detail } });
-  }
-
-  /**
-   * Durably writes the current content. A new device must be saved before its creation is reported
-   * to the user.
-   * @throws ControlError with code `io`, unless the device is managed externally
-   */
-  async save(): Promise<void> {
-    if (!isManagedExternally(this.definition)) return this.saveOrThrow();
-    // The status reports a failure, and the write is repeated.
-    await this.waitUnlessHung(this.saveOrThrow()).catch(() => undefined);
-  }
-
-  /** Like `save`, but for any device. @throws ControlError with code `io` */
-  async saveOrThrow(): Promise<void> {
-    const errno = await new Promise<number>((resolve) => {
-      this.waiters.push(resolve);
-      if (!this.writing) void this.writeAll();
+  async commit(change: RecordChange = {}): Promise<void> {
+    const file = this.apply(change);
+    if (file === null) return;
+    const { cache } = this.store;
+    const write = (): Promise<void> => this.write(file);
+    if (isManagedExternally(file)) return cache.writeBehind(this.path, serialize(file), write);
+    await cache.writeThrough(this.path, serialize(file), write).catch((error: unknown) => {
+      const why = errnoName(toErrno(error));
+      throw new ControlError('io', `cannot write the device record of ${file.name}: ${why}`);
     });
-    if (errno === ERRNO.OK) return;
-    const { name } = this.definition;
-    throw new ControlError('io', `cannot write the device record of ${name}: ${errnoName(errno)}`);
   }
 
   /**
-   * Waits for a write of this record that the caller can do without. If the write hangs, as on a frozen
-   * filesystem, it counts as failed until it ends in the background.
-   * @returns false if the write hangs
-   * @throws the error of `write`
+   * Applies a change, and writes the record behind. Never rejects: `writeError` reports a failure. A record that an
+   * operator has deleted stays deleted.
    */
-  async waitUnlessHung(write: Promise<void>): Promise<boolean> {
-    const timeoutMs = this.writeError?.detail === HUNG ? 0 : this.store.hangTimeoutMs;
-    if ((await withTimeout(write, timeoutMs, HUNG)) !== HUNG) return true;
-    this.onWriteFailed(serialize(this.fileContent), HUNG);
-    return false;
+  async save(change: RecordChange = {}): Promise<void> {
+    const file = this.apply(change);
+    if (file === null) return;
+    const isFirstWrite = !this.hasWritten;
+    await this.store.cache.writeBehind(this.path, serialize(file), async () => {
+      if (isFirstWrite || !(await isAbsent(this.path))) await this.write(file);
+    });
   }
 
-  /**
-   * Durably stores a new definition and its legs. The change is atomic, because both are in one
-   * file.
-   * @throws ControlError with code `io`
-   */
-  replace(definition: DeviceDefinition, legs: readonly KnownLeg[] = this.legs): Promise<void> {
-    const { takenOver } = this.definition;
-    this.definition = { ...definition, ...(takenOver && !definition.forward && { takenOver }) };
-    this.legs = legs.map(toListedLeg);
-    return this.save();
+  /** Saves that another host has taken over the mirror. Later definitions keep this mark. */
+  async saveTakeover({ leg, detail }: TakenOver): Promise<void> {
+    if (this.definition.forward === undefined)
+      await this.save({ definition: { ...this.definition, takenOver: { leg, detail } } });
+  }
+
+  /** Why the record lacks its latest content, or null. */
+  get writeError(): Extract<DeviceReason, { code: 'record-unwritable' }> | null {
+    const detail = this.store.cache.getError(this.path);
+    return detail === null ? null : { code: 'record-unwritable', path: this.path, detail };
   }
 
   /**
@@ -424,15 +378,6 @@ export class DeviceRecordWriter {
    */
   get current(): DeviceRecord {
     return loadDeviceRecord(this.fileContent, this.store.stateFiles);
-  }
-
-  /** Returns true if the file cannot be read, or if another program has deleted or changed it. */
-  async isFileLost(): Promise<boolean> {
-    const { written } = this;
-    const stored = await readFile(this.path).catch(() => null);
-    // A concurrent write or removal by this writer explains any difference.
-    if (this.isRetired || this.writing || this.written !== written) return false;
-    return stored === null || written?.equals(stored) === false;
   }
 
   get forward(): ForwardRecord | undefined {
@@ -460,18 +405,16 @@ export class DeviceRecordWriter {
   }
 
   /**
-   * Waits for any write in flight, and then leaves the record to `takeOver`, which uses another writer. This writer
-   * would otherwise take the new record for a change by another program, and overwrite it.
-   * @throws the error of `takeOver`, after this writer has resumed and has tried to restore its record
+   * Leaves the record to `takeOver`, which uses another writer.
+   * @throws the error of `takeOver`, after this writer has resumed and has saved its record again
    */
   async handOver(takeOver: () => Promise<void>): Promise<void> {
     this.isRetired = true;
     try {
-      await this.save();
       await takeOver();
     } catch (error) {
       this.isRetired = false;
-      await this.save().catch(() => undefined);
+      await this.save();
       throw error;
     }
   }
@@ -482,7 +425,7 @@ export class DeviceRecordWriter {
    * cases, later saves do nothing.
    */
   async rollBack(): Promise<void> {
-    if (this.written !== null) await this.remove();
+    if (this.hasWritten) await this.remove();
     else this.isRetired = true;
   }
 
@@ -496,51 +439,27 @@ export class DeviceRecordWriter {
     await this.store.removeRecord(this.definition.name, this.definition);
   }
 
-  /**
-   * Writes the record until no caller of `save` is waiting. Each write completes the `save` calls
-   * that were made before it began.
-   */
-  private async writeAll(): Promise<void> {
-    this.writing = true;
-    while (this.waiters.length > 0) {
-      const batch = this.waiters;
-      this.waiters = [];
-      const errno = await this.write();
-      for (const done of batch) done(errno);
-    }
-    this.writing = false;
+  /** Returns the new content of the record, or null if this writer no longer writes it. */
+  private apply({
+    definition = this.definition,
+    legs = this.legs,
+  }: RecordChange): DeviceFile | null {
+    const getUuid = (of: DeviceDefinition) => of.forward?.mirrorUuid ?? of.mirrorUuid;
+    assert(
+      getUuid(definition) === getUuid(this.definition),
+      'a record changes its mirror, and thus its state file (rule 4)',
+    );
+    const { takenOver } = this.definition;
+    this.definition = { ...definition, ...(takenOver && !definition.forward && { takenOver }) };
+    this.legs = legs.map(toListedLeg);
+    return this.isRetired ? null : this.fileContent;
   }
 
-  private async write(): Promise<number> {
-    // Yield first, so that no callback runs synchronously inside `save`.
-    await Promise.resolve();
-    if (this.isRetired) return ERRNO.OK;
-    const file = this.fileContent;
-    const bytes = serialize(file);
-    try {
-      const onReplaced = (): void => {
-        this.written = bytes;
-        this.store.copies.keep(this.path, bytes);
-        this.onFileChange(file);
-      };
-      await this.store.runInOrder(file.name, () => this.file.replace(bytes.toString(), onReplaced));
-      this.setHealth(null);
-      return ERRNO.OK;
-    } catch (error) {
-      this.onWriteFailed(bytes, describeError(error));
-      return toErrno(error);
-    }
-  }
-
-  private onWriteFailed(content: Buffer, detail: string): void {
-    if (this.isRunning && !this.isRetired) this.store.copies.keepPending(this.path, content);
-    this.setHealth({ code: 'record-unwritable', path: this.path, detail });
-  }
-
-  private setHealth(writeError: RecordProblem | null): void {
-    if (writeError?.detail === this.writeError?.detail) return;
-    this.writeError = writeError;
-    this.onHealthChange(writeError);
+  private write(file: DeviceFile): Promise<void> {
+    return this.file.replace(serialize(file).toString(), () => {
+      this.hasWritten = true;
+      if (!this.isRetired) this.onFileChange(file);
+    });
   }
 }
 

@@ -12,7 +12,7 @@ import { escapeControlChars } from '../../core/base/control-chars.ts';
 import type { EventData } from '../../core/control/events.ts';
 import { INCIDENT_KINDS, type DeviceHistory } from '../../core/control/status.ts';
 import { describeError } from '../host/os/system-error.ts';
-import type { StateCopies } from './copies.ts';
+import type { StateCache } from './cache.ts';
 import { DeviceFiles } from './device-files.ts';
 
 export const historySchema = z.object({
@@ -37,8 +37,8 @@ const MAX_FAILED_SNAPSHOTS = 16;
 
 /** The files incidents/NAME.json in the state directory. */
 export class IncidentLog extends DeviceFiles<DeviceHistory> {
-  constructor(dir: string, copies?: StateCopies) {
-    super(dir, 'incident log', historySchema, copies);
+  constructor(dir: string, cache: StateCache) {
+    super(dir, 'incident log', historySchema, cache);
   }
 
   /** Returns the history of a device. An unreadable file is itself an incident. */
@@ -54,7 +54,7 @@ export class IncidentLog extends DeviceFiles<DeviceHistory> {
     }
   }
 
-  /** Records the event if it is an incident, and forgets the incidents that the event ends. */
+  /** Records the event if it is an incident, and forgets the incidents that the event ends. Never rejects. */
   async record(name: string, event: EventData, message: string): Promise<void> {
     if (event.kind === 'snapshot-created') return this.endSnapshotFailure(name, event.label);
     if (event.kind === 'snapshot-failed')

@@ -6,7 +6,7 @@
  * directory. While the mirror runs, its I/O thread updates the file in place
  * (core/mirror/superblock/state-file.ts). `read` takes no lock, so the file may change right afterward.
  */
-import { readFileSync, constants, readdirSync, rmSync } from 'node:fs';
+import { constants, readdirSync, rmSync } from 'node:fs';
 import { access } from 'node:fs/promises';
 import { join } from 'node:path';
 import { errnoName, toErrno } from '../../core/base/errno.ts';
@@ -31,16 +31,16 @@ import { openErrorToControlError } from '../host/files/classify-open-error.ts';
 import { readState } from '../host/os/state-reader.ts';
 import { getErrorCode, describeError } from '../host/os/system-error.ts';
 import { makeDirDurably, removeFileDurably, writeFileAtomic } from './atomic-file.ts';
-import type { StateCopies } from './copies.ts';
+import type { StateCache } from './cache.ts';
 
 /** A directory that contains mirror state files. */
 export class StateFileDir {
   private readonly dir: string;
-  private readonly copies: StateCopies | null;
+  private readonly cache: StateCache;
 
-  constructor(dir: string, copies: StateCopies | null = null) {
+  constructor(dir: string, cache: StateCache) {
     this.dir = dir;
-    this.copies = copies;
+    this.cache = cache;
   }
 
   /**
@@ -53,7 +53,7 @@ export class StateFileDir {
     return readState(file, (path) => {
       // A plain Uint8Array is needed, because `Buffer.slice` would share memory instead of copying.
       const bytes = new Uint8Array(STATE_FILE_BYTES);
-      bytes.set((this.copies?.read(path) ?? readFileSync(path)).subarray(0, STATE_FILE_BYTES));
+      bytes.set(this.cache.copies.read(path).subarray(0, STATE_FILE_BYTES));
       const decode = (at: number) => decodeSuperblock(bytes, at, STATE_FILE_BYTES / SECTOR_SIZE);
       const found = pickNewerCopy(decode(SUPERBLOCK_BYTES), decode(0));
       if (found.kind === 'valid') return found.superblock;
@@ -74,7 +74,7 @@ export class StateFileDir {
     try {
       await makeDirDurably(this.dir);
       await writeFileAtomic(path, bytes);
-      this.copies?.keep(path, null);
+      this.cache.copies.keep(path, bytes);
     } catch (error) {
       throw new ControlError(
         'io',
@@ -107,14 +107,22 @@ export class StateFileDir {
     return { code: 'state-file-unwritable', path, errno, effect: 'no-rollback-check' };
   }
 
-  /** Keeps a superblock that could not be written to the state file for the next daemon of this boot. */
-  keepPending(common: CommonSuperblock): void {
-    this.copies?.keepPending(this.getPath(common.mirrorUuid), encodeStateFile(common));
+  /**
+   * Keeps a superblock that the running mirror could not write to its state file for the next daemon of this boot.
+   * @param write is called repeatedly to make the mirror write the file, until `markCurrent` or `cancelWrite`
+   */
+  writeLater(common: CommonSuperblock, write: () => Promise<void>): void {
+    this.cache.writeLater(this.getPath(common.mirrorUuid), encodeStateFile(common), write);
   }
 
-  /** Replaces the copy of a state file that is current. */
-  refreshCopy(mirrorUuid: string): void {
-    this.copies?.refresh(this.getPath(mirrorUuid));
+  cancelWrite(mirrorUuid: string): void {
+    this.cache.cancel(this.getPath(mirrorUuid));
+  }
+
+  /** Notes that the running mirror has written its state file, and updates the copy. */
+  markCurrent(mirrorUuid: string): void {
+    this.cancelWrite(mirrorUuid);
+    this.cache.copies.refresh(this.getPath(mirrorUuid));
   }
 
   /**
@@ -124,7 +132,7 @@ export class StateFileDir {
   async remove(mirrorUuid: string | null): Promise<void> {
     if (mirrorUuid === null) return;
     const path = this.getPath(mirrorUuid);
-    this.copies?.keep(path, null);
+    this.cache.copies.keep(path, null);
     await removeFileDurably(path).catch((error: unknown) => {
       if (getErrorCode(error) === 'ENOENT') return;
       throw new ControlError(
@@ -145,7 +153,7 @@ export class StateFileDir {
     return readState(dir, (path) => readdirSync(path)) ?? [];
   }
 
-  getPath(mirrorUuid: string): string {
+  private getPath(mirrorUuid: string): string {
     return join(this.dir, mirrorUuid);
   }
 }

@@ -3,7 +3,7 @@ import * as z from 'zod';
 
 import type { OutdatedMark } from '../../core/handover/outdating.ts';
 import { SerialQueue } from '../host/os/timing.ts';
-import { FencingFiles } from './fencing-files.ts';
+import { PromiseFiles } from './promise-files.ts';
 
 const id = z.string().max(64);
 export const VERSION_FIELDS = { mirrorUuid: id, run: id, generation: z.int().min(0) };
@@ -14,11 +14,11 @@ export const markSchema = z.object({ ...VERSION_FIELDS, ownerActivation: id }).n
  * mark sees every mark that was granted to the previous owner.
  */
 export class OutdatedMarks {
-  private readonly files: FencingFiles<OutdatedMark | null>;
+  private readonly files: PromiseFiles<OutdatedMark | null>;
   private readonly queue = new SerialQueue();
 
   constructor(dir: string) {
-    this.files = new FencingFiles<OutdatedMark | null>(dir, {
+    this.files = new PromiseFiles<OutdatedMark | null>(dir, {
       kind: 'outdated mark',
       remedy: 'Restore the file, or delete it if the leg is in sync',
       spareSuffix: 'outdated',
@@ -46,9 +46,5 @@ export class OutdatedMarks {
 
   remove(name: string): Promise<void> {
     return this.queue.run(() => this.files.remove(name));
-  }
-
-  restoreIfDeleted(name: string): Promise<void> {
-    return this.files.restoreIfDeleted(name);
   }
 }

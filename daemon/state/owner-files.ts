@@ -17,7 +17,7 @@ import { UNREACHABLE_WRITER_NUMBER, type StoredOwner } from '../../core/nbd/writ
 import { getErrorCode, isDiskError } from '../host/os/system-error.ts';
 import type { OwnerStore } from '../nbd/server/owners.ts';
 import { StateCopies } from './copies.ts';
-import { FencingFiles } from './fencing-files.ts';
+import { PromiseFiles } from './promise-files.ts';
 
 const ownerSchema = z.strictObject({
   id: z.string(),
@@ -31,7 +31,7 @@ const ownerSchema = z.strictObject({
 });
 
 /** Reads and writes the owner files in one directory, by export name. */
-export class OwnerFiles extends FencingFiles<StoredOwner> implements OwnerStore {
+export class OwnerFiles extends PromiseFiles<StoredOwner> implements OwnerStore {
   private readonly copies: StateCopies;
   /** Includes every file in the directory, or is null if that is unknown. */
   private files: Set<string> | null = null;

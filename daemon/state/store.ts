@@ -1,31 +1,23 @@
 /**
  * Manages the state directory (STATE, by default /var/lib/dmiod), which holds everything that must
- * survive a restart of the daemon.
- *
- *     STATE/lock                  locked with flock by the one daemon that uses the directory
- *     STATE/devices/NAME.json     device record: spec, options, leg paths (device-record.ts)
- *     STATE/sets/UUID             mirror state file: which legs are in sync (mirror-state-files.ts)
- *     STATE/owners/NAME.json      the mirror that uses this export as a leg (owner-files.ts)
- *     STATE/outdated/NAME.json    whether that leg is outdated (outdated-marks.ts)
- *     STATE/clients.json          the NBD clients that can write
- *     STATE/spare/NAME.json       space reserved for the next device record (atomic-file.ts)
- *     STATE/transfers/NAME.json   the last backups and replications (transfer-log.ts)
- *     STATE/incidents/NAME.json   events that still need attention (incident-log.ts)
- *     STATE/events                recent events (daemon/devices/monitoring/event-log.ts)
+ * survive a restart of the daemon. README.md lists the files, and the rules for writing them.
  */
-import {
-  close,
-  closeSync,
-  constants,
-  existsSync,
-  openSync,
-  readdirSync,
-  unlinkSync,
-} from 'node:fs';
+import { closeSync, constants, existsSync, openSync, readdirSync, unlinkSync } from 'node:fs';
+import { access, utimes } from 'node:fs/promises';
 import { dirname, join } from 'node:path';
 import { ERRNO, errnoName, toErrno } from '../../core/base/errno.ts';
+import type { Log } from '../../core/base/ports.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type { LegRecord } from '../../core/mirror/superblock/update.ts';
+import { describeExitedLockOwner } from '../host/files/holder.ts';
+import { makeDirectory } from '../host/os/filesystem.ts';
+import { readState } from '../host/os/state-reader.ts';
+import { LOCK, systemCalls, type SystemCalls } from '../host/os/syscalls.ts';
+import { describeError, fallBackOn, isDiskError, isSystemError } from '../host/os/system-error.ts';
+import { TEMPORARY_SUFFIX, syncDir } from './atomic-file.ts';
+import { StateCache } from './cache.ts';
+import { ClientFile } from './client-file.ts';
+import { StateCopies } from './copies.ts';
 import {
   DeviceRecordWriter,
   checkLegStatesKnown,
@@ -38,27 +30,9 @@ import {
   type DeviceRecord,
   type LegIdentities,
 } from './device-record.ts';
-import { OwnerFiles } from './owner-files.ts';
-import {
-  AtomicFile,
-  TEMPORARY_SUFFIX,
-  hasLeftPath,
-  makeDirDurably,
-  syncDir,
-} from './atomic-file.ts';
-import { HANG_MS, StateCopies } from './copies.ts';
 import { StateFileDir } from './mirror-state-files.ts';
-import { makeDirectory } from '../host/os/filesystem.ts';
-import { describeExitedLockOwner } from '../host/files/holder.ts';
-import { LOCK, systemCalls, type SystemCalls } from '../host/os/syscalls.ts';
-import { readState, parseStateJson } from '../host/os/state-reader.ts';
-import { describeError, isDiskError } from '../host/os/system-error.ts';
-import { SerialQueue, withTimeout } from '../host/os/timing.ts';
-import { access, rename, rm, utimes, writeFile } from 'node:fs/promises';
-import * as z from 'zod';
-import { clientKeySchema } from '../nbd/server/client-key.ts';
-import type { StoredWriter, WriterStore } from '../nbd/server/client-registry.ts';
 import { OutdatedMarks } from './outdated-marks.ts';
+import { OwnerFiles } from './owner-files.ts';
 
 const SUFFIX = '.json';
 
@@ -70,9 +44,17 @@ export interface LoadedRecord {
   readonly loadError: string | null;
 }
 
+interface StoreOptions {
+  /** The directory for copies (copies.ts). By default, none are kept. */
+  readonly runtimeDir?: string | undefined;
+  readonly log?: Log;
+  /** Can be replaced in tests. */
+  readonly syscalls?: SystemCalls;
+}
+
 /** An open and locked state directory. */
 export class StateStore {
-  readonly copies: StateCopies;
+  readonly cache: StateCache;
   readonly stateFiles: StateFileDir;
   readonly owners: OwnerFiles;
   readonly outdated: OutdatedMarks;
@@ -84,25 +66,17 @@ export class StateStore {
   private readonly dir: string;
   private readonly syscalls: SystemCalls;
   private lockFd: number | null = null;
-  private isClosed = false;
-  /** The write of `canRecord` that is in flight, so that a frozen filesystem occupies only one thread. */
-  private probe: Promise<boolean> | null = null;
-  private isProbeHung = false;
-  /** Keeps a hung write or removal of a record from overtaking that of a later device with the same name. */
-  private readonly recordQueues = new Map<string, { readonly queue: SerialQueue; users: number }>();
-  /**
-   * The content of each device record by name. The cache stays current because no other process
-   * writes the records.
-   */
+  /** The content of each device record by name, which stays current because no other process writes the records. */
   private readonly files = new Map<string, DeviceFile>();
 
-  private constructor(path: string, syscalls: SystemCalls, copies: StateCopies) {
-    this.copies = copies;
-    this.stateFiles = new StateFileDir(join(path, 'sets'), copies);
+  private constructor(path: string, { runtimeDir, log, syscalls = systemCalls() }: StoreOptions) {
+    const copies = new StateCopies(path, runtimeDir);
+    this.cache = new StateCache(copies, log);
+    this.stateFiles = new StateFileDir(join(path, 'sets'), this.cache);
     this.dir = join(path, 'devices');
     this.owners = new OwnerFiles(join(path, 'owners'), copies);
     this.outdated = new OutdatedMarks(join(path, 'outdated'));
-    this.clients = new ClientFile(join(path, 'clients.json'), copies);
+    this.clients = new ClientFile(join(path, 'clients.json'), this.cache);
     this.verifiersPath = join(path, 'verifiers.json');
     this.eventsPath = join(path, 'events');
     this.transfersDir = join(path, 'transfers');
@@ -124,13 +98,11 @@ export class StateStore {
   /**
    * Creates the directory if necessary, locks it, and removes files that a crash left behind. A full,
    * read-only or broken filesystem is not an error, because the mirrors must start anyway.
-   * @param runtimeDir the directory for copies (copies.ts), or undefined to keep none
-   * @param syscalls can be replaced in tests
    * @throws ControlError with code `address-in-use` if another daemon holds the lock, or with code
    *   `io` for any other failure
    */
-  static open(path: string, syscalls = systemCalls(), runtimeDir?: string): StateStore {
-    const store = new StateStore(path, syscalls, new StateCopies(path, runtimeDir));
+  static open(path: string, options: StoreOptions = {}): StateStore {
+    const store = new StateStore(path, options);
     try {
       store.prepare();
     } catch (error) {
@@ -142,8 +114,9 @@ export class StateStore {
     try {
       removeTempFiles(store.dir);
       store.removeOrphanStateFiles();
-    } catch {
+    } catch (error) {
       // The leftovers are harmless, and the next start tries again.
+      if (!isSystemError(error) && !(error instanceof ControlError)) throw error;
     }
     return store;
   }
@@ -158,56 +131,20 @@ export class StateStore {
   }
 
   /**
-   * Locks the directory again if another program has deleted or replaced the lock file. Does nothing while
-   * that file cannot be created.
-   * @throws ControlError with code `address-in-use` if another daemon has locked the directory since
-   */
-  async renewLock(): Promise<void> {
-    const stateDir = dirname(this.dir);
-    const path = join(stateDir, 'lock');
-    const oldFd = this.lockFd;
-    if (oldFd === null || !(await hasLeftPath(oldFd, path)) || this.isClosed) return;
-    try {
-      await makeDirDurably(stateDir);
-      await writeFile(path, '', { flag: 'a', mode: 0o600 });
-    } catch {
-      return;
-    }
-    if (this.isClosed) return;
-    this.lockFd = lockStateDir(stateDir, this.syscalls);
-    // Closing a deleted file frees its inode, which waits for a frozen filesystem.
-    close(oldFd, () => undefined);
-  }
-
-  /**
-   * Returns the record of a device that has run during this boot, from the copies in the runtime directory
-   * if another program has deleted its files. Returns undefined if there is no copy either.
-   */
-  undelete(name: string): LoadedRecord | undefined {
-    const path = this.getPath(name);
-    this.copies.undelete(path);
-    try {
-      const { mirrorUuid } = parseDeviceFile(this.copies.read(path).toString(), name);
-      if (mirrorUuid !== null) this.copies.undelete(this.stateFiles.getPath(mirrorUuid));
-    } catch {
-      // `find` reports the error.
-    }
-    return this.find(name);
-  }
-
-  /**
    * Refuses a command before its first step if the command could not record its result. Free space is
    * not checked, because a removal needs none.
    * @param action completes "cannot ..."
+   * @param syncs also wait until the disk has accepted a write
    * @throws ControlError with code `io`
    */
-  async checkWritable(action: string): Promise<void> {
+  async checkWritable(action: string, syncs = false): Promise<void> {
     try {
       this.prepare();
       await access(this.dir, constants.W_OK);
       // A filesystem that has stopped writing after an error can pass the test above.
       const now = new Date();
       await utimes(this.dir, now, now);
+      if (syncs) await syncDir(this.dir);
     } catch (error) {
       throw new ControlError(
         'io',
@@ -216,36 +153,16 @@ export class StateStore {
     }
   }
 
-  /** Like `checkWritable`, but also refuses a frozen filesystem, for a caller that is about to pause I/O. */
-  async checkWritableInTime(action: string): Promise<void> {
-    if ((await withTimeout(this.checkWritable(action), HANG_MS, 'hung')) !== 'hung') return;
+  /**
+   * Like `checkWritable`, for a caller that cannot wait for a write. Also refuses a filesystem that is frozen, or
+   * whose disk hangs or has failed unnoticed.
+   */
+  async checkResponsive(action: string): Promise<void> {
+    let checked: Promise<void> | undefined;
+    if (await this.cache.endsInTime(() => (checked = this.checkWritable(action, true))))
+      return checked;
     const reason = `writes to the state directory ${dirname(this.dir)} hang`;
     throw new ControlError('io', `cannot ${action}: ${reason}`);
-  }
-
-  /** Returns false if the filesystem is read-only or frozen, or if its disk has failed, even unnoticed. */
-  canRecord(): Promise<boolean> {
-    if (this.probe !== null) return this.probe;
-    const synced = this.checkWritable('record')
-      .then(() => syncDir(this.dir))
-      .then(
-        () => true,
-        () => false,
-      )
-      .finally(() => {
-        this.probe = null;
-        this.isProbeHung = false;
-      });
-    this.probe = withTimeout(synced, HANG_MS, 'hung' as const).then((result) => {
-      this.isProbeHung = result === 'hung';
-      return result === true;
-    });
-    return this.probe;
-  }
-
-  /** How long to wait for a write that the caller can do without, which is 0 while writes are known to hang. */
-  get hangTimeoutMs(): number {
-    return this.isProbeHung ? 0 : HANG_MS;
   }
 
   /**
@@ -264,44 +181,26 @@ export class StateStore {
    * is safe while records are being written, because they are replaced atomically.
    */
   loadAll(): readonly LoadedRecord[] {
-    const toNames = (files: readonly string[]): readonly string[] =>
-      files.filter((file) => file.endsWith(SUFFIX)).map((file) => file.slice(0, -SUFFIX.length));
-    const stored = toNames(this.copies.list(this.dir));
-    // The record of a managed mirror may never have reached the disk.
-    const unwritten = toNames(this.copies.listCopies(this.dir)).filter(
-      (name) => !stored.includes(name) && this.hasManagedCopy(name),
-    );
-    const byFileName = (a: string, b: string): number => (a + SUFFIX < b + SUFFIX ? -1 : 1);
-    return [...stored, ...unwritten].sort(byFileName).flatMap((name) => this.find(name) ?? []);
+    const files = this.cache.copies.list(this.dir).filter((file) => file.endsWith(SUFFIX));
+    return files.sort().flatMap((file) => this.find(file.slice(0, -SUFFIX.length)) ?? []);
   }
 
-  private hasManagedCopy(name: string): boolean {
-    try {
-      const text = this.copies.readCopy(this.getPath(name))?.toString() ?? '';
-      return isManagedExternally(parseDeviceFile(text, name));
-    } catch {
-      return false;
-    }
-  }
-
-  /**
-   * Returns the cached content of all valid device records, without any I/O.
-   */
+  /** Returns the content of all valid device records, without any I/O. */
   listDeviceFiles(): readonly DeviceFile[] {
     return [...this.files.values()];
   }
 
   /**
-   * Reads a device record and its mirror state file, and updates the cache. Returns undefined if
+   * Reads a device record and its mirror state file. Returns undefined if
    * there is no such record, and any error in `loadError`.
    */
   find(name: string): LoadedRecord | undefined {
     const remedy = 'Restore the file, or delete it to forget the device';
     try {
       const file = readState({ path: this.getPath(name), kind: 'device record', remedy }, (path) =>
-        parseDeviceFile(this.copies.read(path).toString(), name),
+        parseDeviceFile(this.cache.copies.read(path).toString(), name),
       );
-      this.updateCache(name, file);
+      this.setFile(name, file);
       if (file === null) return undefined;
       return { name, record: loadDeviceRecord(file, this.stateFiles), loadError: null };
     } catch (error) {
@@ -330,7 +229,7 @@ export class StateStore {
     identities: LegIdentities = { keys: new Map(), writeStamps: new Map() },
   ): DeviceRecordWriter {
     const { name } = definition;
-    const onFileChange = (file: DeviceFile): void => this.updateCache(name, file);
+    const onFileChange = (file: DeviceFile): void => this.setFile(name, file);
     return new DeviceRecordWriter(
       this.getPath(name),
       this,
@@ -350,42 +249,23 @@ export class StateStore {
     definition: DeviceDefinition | null = this.find(name)?.record ?? null,
   ): Promise<void> {
     const path = this.getPath(name);
-    const removal = this.runInOrder(name, async () => {
-      await removeDeviceFile(path);
-      this.copies.keep(path, null);
-      this.updateCache(name, null);
-      // The device is gone with its record. The next start of the daemon deletes a leftover state file.
-      await this.stateFiles.remove(definition?.mirrorUuid ?? null).catch(() => undefined);
-    });
-    if (definition === null || !isManagedExternally(definition)) return removal;
-    const removed = removal.then(
-      () => true,
-      () => false,
-    );
-    if (await withTimeout(removed, this.hangTimeoutMs, false)) return;
-    this.copies.keepPending(path, null);
-    this.updateCache(name, null);
-  }
-
-  /** Runs `change` after all earlier changes of the record `name` have ended. */
-  runInOrder(name: string, change: () => Promise<void>): Promise<void> {
-    const entry = this.recordQueues.get(name) ?? { queue: new SerialQueue(), users: 0 };
-    this.recordQueues.set(name, entry);
-    entry.users += 1;
-    return entry.queue.run(change).finally(() => {
-      entry.users -= 1;
-      if (entry.users === 0) this.recordQueues.delete(name);
-    });
+    const remove = (): Promise<void> => removeDeviceFile(path);
+    if (definition !== null && isManagedExternally(definition))
+      await this.cache.writeBehind(path, null, remove);
+    else await this.cache.writeThrough(path, null, remove);
+    this.setFile(name, null);
+    // A record that is still there needs its state file (rule 4). The next start of the daemon deletes a leftover one.
+    if (this.cache.isWritten(path))
+      await this.stateFiles.remove(definition?.mirrorUuid ?? null).catch(fallBackOn(['io'], null));
   }
 
   /** Releases the lock, so that another daemon can use the directory. */
   close(): void {
-    this.isClosed = true;
-    this.copies.close();
+    this.cache.close();
     if (this.lockFd !== null) closeSync(this.lockFd);
   }
 
-  private updateCache(name: string, file: DeviceFile | null): void {
+  private setFile(name: string, file: DeviceFile | null): void {
     if (file === null) this.files.delete(name);
     else this.files.set(name, file);
   }
@@ -418,7 +298,8 @@ function openLockFile(path: string): number {
   // NFS locks only a file that is open for writing, and a read-only filesystem refuses to open one.
   try {
     return openSync(path, 'r+');
-  } catch {
+  } catch (error) {
+    if (!isSystemError(error)) throw error;
     return openSync(path, 'r');
   }
 }
@@ -432,72 +313,4 @@ function lockStateDir(path: string, syscalls: SystemCalls): number {
     throw new ControlError('address-in-use', `state directory ${path} is in use by another daemon`);
   }
   throw new ControlError('io', `state directory ${path} cannot be locked: ${errnoName(errno)}`);
-}
-
-// Stores the clients that can write to a device (daemon/nbd/server/client-registry.ts) in clients.json.
-// The file is synced only if it lists a client that is not a local process, because no process survives a power cut.
-
-/** Enough for about 400 forwarders. */
-const RESERVED_CLIENT_BYTES = 64 * 1024;
-
-const fileSchema = z.strictObject({
-  format: z.literal(1),
-  writers: z.array(z.strictObject({ device: z.string(), client: clientKeySchema })),
-});
-
-/** Reads and replaces the file. The caller must not start a write before the previous one has ended. */
-class ClientFile implements WriterStore {
-  private readonly path: string;
-  private readonly copies: StateCopies;
-  /** True if the disk may list a client that outlives a power cut. The removal of such a client is synced too. */
-  private hasLastingClient = false;
-  private readonly file: AtomicFile;
-
-  constructor(path: string, copies: StateCopies) {
-    this.path = path;
-    this.copies = copies;
-    this.file = new AtomicFile(path, 'clients.list', dirname(path));
-  }
-
-  /** Reserves space, so that a forwarder's right to write can be stored on a full filesystem. */
-  reserveSpace(): Promise<void> {
-    return this.file.reserve(RESERVED_CLIENT_BYTES);
-  }
-
-  read(): readonly StoredWriter[] {
-    const remedy =
-      'Delete the file, and do not roll back a device until its clients have reconnected';
-    const file = readState({ path: this.path, kind: 'list of clients', remedy }, (path) => {
-      // A power cut can leave a file that was not synced empty or zeroed.
-      const text = this.copies.load(path).toString().replaceAll('\0', '');
-      return text === '' ? null : parseStateJson(text, fileSchema);
-    });
-    this.hasLastingClient = file?.writers.some(isLasting) === true;
-    return file?.writers ?? [];
-  }
-
-  write(writers: readonly StoredWriter[]): Promise<void> {
-    const { path } = this;
-    const text = `${JSON.stringify({ format: 1, writers })}\n`;
-    const content = writers.length === 0 ? null : Buffer.from(text);
-    const flush = writers.some(isLasting);
-    this.hasLastingClient ||= flush;
-    return this.copies.save(path, content, async () => {
-      if (content === null) await rm(path, { force: true });
-      else if (flush) await this.file.replace(text, () => undefined);
-      else {
-        await writeFile(`${path}.new`, content, { mode: 0o600 });
-        await rename(`${path}.new`, path);
-      }
-      if (this.hasLastingClient && !flush) {
-        await syncDir(dirname(path));
-        await this.reserveSpace();
-      }
-      this.hasLastingClient = flush;
-    });
-  }
-}
-
-function isLasting({ client }: StoredWriter): boolean {
-  return client.process === null;
 }

@@ -22,7 +22,7 @@ import {
   type TransferStatus,
 } from '../../core/control/transfers.ts';
 import { describeError } from '../host/os/system-error.ts';
-import type { StateCopies } from './copies.ts';
+import type { StateCache } from './cache.ts';
 import { DeviceFiles } from './device-files.ts';
 
 /** Beyond this many transfers of one device, the one that ran least recently is forgotten. */
@@ -54,8 +54,8 @@ export class TransferLog extends DeviceFiles<readonly Entry[]> {
   /** The runs that have no result yet, and whose control connection is still open. */
   private readonly liveRuns = new Set<string>();
 
-  constructor(dir: string, onFailure: TransferLog['onFailure'], copies?: StateCopies) {
-    super(dir, 'transfer log', entriesSchema, copies);
+  constructor(dir: string, onFailure: TransferLog['onFailure'], cache: StateCache) {
+    super(dir, 'transfer log', entriesSchema, cache);
     this.onFailure = onFailure;
   }
 
@@ -124,8 +124,7 @@ export class TransferLog extends DeviceFiles<readonly Entry[]> {
       }),
       ...(outcome.code === 'failed' && { error: escapeControlChars(outcome.error) }),
     };
-    // A failing system disk must not prevent a backup. The write is repeated in the background.
-    await this.save(name, [...others, entry].slice(-MAX_ENTRIES)).catch(() => undefined);
+    await this.save(name, [...others, entry].slice(-MAX_ENTRIES));
   }
 
   /** Returns the ID for a new run, which is live until it has a result or its connection ends. */

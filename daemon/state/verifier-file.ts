@@ -10,7 +10,7 @@ import { readStateJson } from '../host/os/state-reader.ts';
 import { describeError } from '../host/os/system-error.ts';
 import { withTimeout } from '../host/os/timing.ts';
 import { removeFileDurably, writeFileAtomic } from './atomic-file.ts';
-import { HANG_MS } from './copies.ts';
+import { HANG_MS } from './cache.ts';
 
 const schema = z.array(z.tuple([z.string(), z.string().regex(/^[0-9a-f]{16}$/)]));
 

@@ -12,7 +12,7 @@ import { ControlError } from '../../../core/control/error.ts';
 import { listSuccessors } from '../../../core/handover/rules.ts';
 import { parsePeerUri } from '../../../core/nbd/uri.ts';
 import { DeviceQueue } from '../../host/os/device-queue.ts';
-import { describeError, toErrorInfo } from '../../host/os/system-error.ts';
+import { describeError, fallBackOn, toErrorInfo } from '../../host/os/system-error.ts';
 import { withTimeout } from '../../host/os/timing.ts';
 import { getHostName, listOtherPeers } from '../../nbd/remote/peers.ts';
 import type { Device } from '../device.ts';
@@ -134,7 +134,7 @@ export class Departure {
     for (const host of listSuccessors(listOtherPeers(), inSyncHosts)) {
       try {
         if (!(await this.canRecord())) {
-          await device.stateCatchUp.abandonStateFile();
+          await device.legManager.runExclusive(() => Promise.resolve(device.stateFile?.release()));
           await this.dropOwnLegs(device);
         }
         await this.requestMove({ host, name }, inSyncHosts.includes(host));
@@ -175,7 +175,9 @@ export class Departure {
   }
 
   private canRecord(): Promise<boolean> {
-    return (this.stateCheck ??= this.manager.context.store.canRecord());
+    const { store } = this.manager.context;
+    this.stateCheck ??= store.checkResponsive('record').then(() => true, fallBackOn(['io'], false));
+    return this.stateCheck;
   }
 
   /**

@@ -76,7 +76,7 @@ export async function offerMirror(
   context: DeviceContext,
 ): Promise<void> {
   await checkMovable(device, context);
-  if (!isLeaving) await context.store.checkWritableInTime('record the move');
+  if (!isLeaving) await context.store.checkResponsive('record the move');
   await ask({ host, name: device.name }, { action: 'identify' }).catch((error: unknown) => {
     const reason = describeError(error);
     throw new ControlError('not-movable', `it could not forward its clients afterward: ${reason}`);
@@ -109,15 +109,15 @@ export function grantMirror(
     try {
       await runner.call('hold-clients', null);
       await runner.call('suspend', { flush: true });
-      const recorded = recordWriter.replace(next, []);
-      await (isLeaving ? recordWriter.waitUnlessHung(recorded) : recorded).catch(
-        async (error: unknown) => {
-          if (isLeaving) return;
-          // If this fails too, a crash may complete the move, which is safe.
-          await recordWriter.replace(device.definition, previousLegs).catch(() => undefined);
+      const grant = { definition: next, legs: [] };
+      if (isLeaving) await recordWriter.save(grant);
+      else {
+        await recordWriter.commit(grant).catch(async (error: unknown) => {
+          // If this write fails too, a crash may complete the move, which is safe.
+          await recordWriter.save({ definition: device.definition, legs: previousLegs });
           throw error;
-        },
-      );
+        });
+      }
     } catch (error) {
       await runner.call('release-clients', null);
       throw error;

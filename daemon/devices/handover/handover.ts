@@ -171,7 +171,7 @@ export class Handover implements HandoverService, ForwardingHost {
         `${reason}. Make the sections identical, and reload dmiod`,
       );
     }
-    await this.manager.context.store.checkWritableInTime('record the mirror');
+    await this.manager.context.store.checkResponsive('record the mirror');
     const { legs } = forwarding.record;
     const getEpoch = (owners: readonly number[]): number => chooseEpoch(found.sourceEpoch, owners);
     const options = listPortableOptions(device.definition.options);

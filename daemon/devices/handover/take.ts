@@ -98,7 +98,7 @@ export async function reserveStateSpace(
   try {
     await store.stateFiles.create(plan.assembly.authoritative);
     // This also renews the spare file of the record.
-    await recordWriter.save();
+    await recordWriter.commit();
   } catch (error) {
     throw new ControlError(
       'not-movable',

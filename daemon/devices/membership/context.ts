@@ -23,11 +23,8 @@ export interface LegContext {
   readonly preallocates: boolean;
   /** Saves the mirror's list of legs in the device record. */
   readonly legList: Pick<PersistedLegList, 'add' | 'refresh'>;
-  /**
-   * Durably saves the device record, including each open leg's key and write stamp.
-   * @throws ControlError with code `io`
-   */
-  readonly saveRecord: () => Promise<void>;
+  /** Each write of the record includes the keys and write stamps of the open legs. */
+  readonly recordWriter: Pick<DeviceRecordWriter, 'commit' | 'save'>;
   /** Has `host` extend its leg file to `sectors`, if it can spare `neededBytes`. @throws ControlError */
   readonly extendPeerLeg: (host: string, sectors: number, neededBytes: number) => Promise<void>;
   readonly publish: (event: EventData) => void;
@@ -67,25 +64,17 @@ export class PersistedLegList {
   async add(leg: ListedLeg): Promise<void> {
     const legs = (await this.currentLegs()).filter(({ uuid }) => uuid !== leg.uuid);
     try {
-      await this.recordWriter.saveLegs([...legs, leg]);
+      await this.recordWriter.commit({ legs: [...legs, leg] });
     } catch (error) {
       await this.refresh();
       throw error;
     }
   }
 
-  /**
-   * Saves the mirror's current legs. An error is ignored, because the next write of the record
-   * includes the change.
-   */
+  /** Saves the mirror's current legs. Does nothing if the mirror has stopped. */
   async refresh(): Promise<void> {
-    const { recordWriter } = this;
-    const saved = this.currentLegs().then((legs) =>
-      recordWriter.waitUnlessHung(recordWriter.saveLegs(legs)),
-    );
-    // Ignore a failure to write the record, and also a failure to fetch the legs, which occurs if
-    // the device is stopping.
-    await saved.catch(() => undefined);
+    const legs = await this.currentLegs().catch(() => null);
+    if (legs !== null) await this.recordWriter.save({ legs });
   }
 
   private async currentLegs(): Promise<readonly LegRecord[]> {

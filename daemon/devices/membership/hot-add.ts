@@ -207,7 +207,7 @@ export class LegHotAdder {
     const command = isNewDevice ? formatCommand(this.context.name, request, leg ?? replaces) : null;
     await runner.call('check-leg', { leg, replaces, device, command });
     // The record has to list a new leg, so try it before anything on the leg is erased.
-    if (leg === null) await this.context.saveRecord();
+    if (leg === null) await this.context.recordWriter.commit();
     if (this.context.preallocates && validated.kind !== 'bitmap-resync')
       await preallocateLegs(currentLegs, [path]);
     await this.claim(path, leg === null || initiator === 'force');
@@ -362,7 +362,7 @@ function describeMirror(context: LegContext, isAwaited: () => boolean): RunningM
       if (wasLeftOut(legs.writeStamps.get(leg))) return;
       markAsModified(legs, leg);
       context.publish({ kind: 'leg-modified', leg, hasIntactLeg: true });
-      await context.saveRecord();
+      await context.recordWriter.save();
     },
     async isBitmapComplete(leg, found) {
       const why = await runner.call('find-full-resync-reason', { leg, found });

@@ -49,7 +49,7 @@ export class ExternalWriteDetector {
     // A stamp from before the start may be the evidence of a write.
     if (stamp === null || wasReAdded() || legs.writeStamps.has(path)) return;
     legs.setWriteStamp(path, stamp);
-    await this.context.saveRecord();
+    await this.context.recordWriter.save();
   }
 
   /**

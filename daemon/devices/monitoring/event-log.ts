@@ -3,12 +3,13 @@
  * Each event has an increasing sequence number (`seq`). The history can also be written to a file,
  * so that it survives a restart.
  */
-import { readFileSync } from 'node:fs';
-import { appendFile, writeFile } from 'node:fs/promises';
+import { appendFile } from 'node:fs/promises';
 import * as z from 'zod';
 import { escapeControlChars } from '../../../core/base/control-chars.ts';
 import type { EventsReport, EventStatus } from '../../../core/control/status.ts';
+import { fallBackOn, isSystemError } from '../../host/os/system-error.ts';
 import { SerialQueue } from '../../host/os/timing.ts';
+import { StateCache } from '../../state/cache.ts';
 
 /**
  * The maximum number of events in memory. When the limit is exceeded, the device that has the
@@ -19,17 +20,6 @@ const MAX_EVENTS = 2000;
 
 /** When the file reaches this length, it is rewritten from the events in memory. */
 const MAX_FILE_LINES = 2 * MAX_EVENTS;
-
-/** Reads and replaces the file, and bridges a failure of the state directory (state/copies.ts). */
-interface FileCopies {
-  load(path: string): Buffer;
-  save(path: string, content: Buffer): Promise<void>;
-}
-
-const NO_COPIES: FileCopies = {
-  load: (path) => readFileSync(path),
-  save: (path, content) => writeFile(path, content, { mode: 0o600 }),
-};
 
 type NewEvent = Omit<EventStatus, 'seq' | 'time'>;
 
@@ -43,7 +33,7 @@ export class EventLog {
     { readonly count: number; readonly lastSeq: number }
   >();
   private readonly file: string;
-  private readonly copies: FileCopies;
+  private readonly cache: StateCache;
   private linesInFile: number;
   /** The latest event that a replacement of the file has included. */
   private lastWrittenSeq = 0;
@@ -53,10 +43,10 @@ export class EventLog {
    * Loads the stored events, if any.
    * @param file the file that stores the events as JSON lines
    */
-  constructor(file: string, copies = NO_COPIES) {
+  constructor(file: string, cache = new StateCache()) {
     this.file = file;
-    this.copies = copies;
-    this.events = readEventFile(file, copies);
+    this.cache = cache;
+    this.events = readEventFile(file, cache);
     this.count = this.events.at(-1)?.seq ?? 0;
     // Make the next event rewrite the file, which discards damaged and surplus lines.
     this.linesInFile = MAX_FILE_LINES;
@@ -73,7 +63,7 @@ export class EventLog {
   /**
    * Queues a write that appends the event to the file. For the first event after startup or after a
    * failed write, and whenever the file has reached `MAX_FILE_LINES`, the write instead replaces the
-   * file with all events in memory. Errors are ignored, because `copies` repeats a failed replacement.
+   * file with all events in memory. The cache repeats a failed replacement.
    */
   private persist(added: EventStatus): void {
     const write = async (): Promise<void> => {
@@ -81,21 +71,14 @@ export class EventLog {
       if (this.linesInFile < MAX_FILE_LINES) {
         this.linesInFile += 1;
         const appended = appendFile(this.file, formatLines([added]), { mode: 0o600 });
-        if (
-          await appended.then(
-            () => true,
-            () => false,
-          )
-        )
-          return;
+        if (await appended.then(() => true, fallBackOn(isSystemError, false))) return;
       }
       const lines = this.events.length;
       this.lastWrittenSeq = this.count;
-      this.linesInFile = MAX_FILE_LINES;
-      await this.copies.save(this.file, formatLines(this.events));
-      this.linesInFile = lines;
+      await this.cache.writeBehind(this.file, formatLines(this.events));
+      this.linesInFile = this.cache.isWritten(this.file) ? lines : MAX_FILE_LINES;
     };
-    this.writes.run(write).catch(() => undefined);
+    void this.writes.run(write);
   }
 
   /** Resolves when all queued writes have completed. Does not call fsync. */
@@ -171,10 +154,10 @@ const storedEvent = z.object({
  * Returns the last `MAX_EVENTS` events in the file. Skips lines that are not valid events, such as a
  * line truncated by a crash. Returns an empty list if the file cannot be read.
  */
-function readEventFile(file: string, copies: FileCopies): EventStatus[] {
+function readEventFile(file: string, cache: StateCache): EventStatus[] {
   let text = '';
   try {
-    text = copies.load(file).toString();
+    text = cache.load(file).toString();
   } catch {
     // An unreadable file must not prevent the daemon from starting.
   }

@@ -30,7 +30,7 @@ import { extendPeerLegs, MIN_SPARE_BYTES } from '../peers/legs.ts';
  * @throws ControlError with code `io`
  */
 export async function checkRecordWritable({ recordWriter }: Device): Promise<void> {
-  await recordWriter.save();
+  await recordWriter.commit();
 }
 
 /**
@@ -56,8 +56,8 @@ export async function recordLiveSize(device: Device): Promise<void> {
   const live = await device.runner.call('status', null);
   const states = await device.runner.call('get-leg-states', null);
   device.definition = { ...device.definition, spec: live.spec };
-  // The superblocks are authoritative, and the next write of the record includes this change.
-  await device.recordWriter.replace(device.definition, states?.legs).catch(() => undefined);
+  // The superblocks are authoritative, so the record may follow later.
+  await device.recordWriter.save({ definition: device.definition, legs: states?.legs });
 }
 
 /**
@@ -230,11 +230,11 @@ export async function growLinearTo(device: Device, sectors: number): Promise<voi
   const deviceSectors = new Map([...currentLegs.devices].map(([path, leg]) => [path, leg.sectors]));
   await device.suspend(true);
   try {
-    await recordWriter.replace(next);
+    await recordWriter.commit({ definition: next });
     await runner.call('grow', { sectors, originSectors: undefined, deviceSectors });
     device.definition = next;
   } catch (error) {
-    await recordWriter.replace(definition).catch(() => undefined);
+    await recordWriter.save({ definition });
     throw error;
   } finally {
     await device.resume();

@@ -116,8 +116,7 @@ async function reuseUnchanged(
   const reports = found.map(async ({ device, current }) => {
     const { name } = device;
     const removed = await removeExpired(device, current.label, args);
-    // As for a new snapshot, a state directory that cannot be written does not fail the run.
-    await manager.incidents.endSnapshotFailure(name, current.label).catch(() => undefined);
+    await manager.incidents.endSnapshotFailure(name, current.label);
     const snapshot = describeCheckpoint(manager, name, current);
     return { name, snapshot, isUnchanged: true, addedStoreBytes: null, removed, warnings: [] };
   });

@@ -6,6 +6,7 @@
  */
 import { stackLimits } from '../../../core/block/limits.ts';
 import type { Loop } from '../../../core/block/loop.ts';
+import { assert } from '../../../core/base/assert.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import type { EventData } from '../../../core/control/events.ts';
 import { resolveOptions } from '../../../core/control/options.ts';
@@ -196,13 +197,10 @@ export async function activateDevice(
   // 3. Make the device record durable before clients can use the device.
   const pendingStamps = keepEvidenceOfExternalWrites(activation, context);
   const recordWriter = store.createWriter(definition, plan?.legs ?? [], legs);
+  if (persistMode === 'new' && plan !== null && !isManagedExternally(definition))
+    assert(legs.stateFile !== null, 'a new mirror has no state file (state/README.md, rule 4)');
   try {
-    if (persistMode !== 'optional') await recordWriter.save();
-    else {
-      await recordWriter.waitUnlessHung(recordWriter.save()).catch((error: unknown) => {
-        log.warn({ device: name, why: describeError(error) }, 'cannot update the device record');
-      });
-    }
+    await (persistMode === 'optional' ? recordWriter.save() : recordWriter.commit());
   } catch (error) {
     if (persistMode === 'new') await recordWriter.rollBack().catch(() => undefined);
     await runner.drainAndStop();
@@ -230,11 +228,10 @@ async function replaceForwarder(
 ): Promise<DeviceRecordWriter> {
   const recordWriter = store.createWriter(next.definition, next.plan?.legs ?? [], next.legs);
   const takeOver = async (): Promise<void> => {
-    await recordWriter.save();
+    await recordWriter.commit();
     await predecessor.runner.replace(next);
   };
   await predecessor.recordWriter.handOver(takeOver);
-  predecessor.stateCatchUp.stop();
   return recordWriter;
 }
 

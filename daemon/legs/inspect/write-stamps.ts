@@ -124,7 +124,7 @@ export async function saveWriteStamps(
     if (content !== null) legs.setWriteStamp(path, { key: '', written: '', ...stamp, content });
     else if (stamp !== null) legs.setWriteStamp(path, stamp);
   }
-  await recordWriter.save().catch(() => undefined);
+  await recordWriter.save();
 }
 
 /**

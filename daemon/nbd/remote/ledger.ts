@@ -53,10 +53,11 @@ function createLedgerSchema() {
 /** One connection in the ledger. `trace` identifies its socket in the kernel's tables. */
 export type LedgerEntry = z.infer<ReturnType<typeof createLedgerSchema>>['connections'][number];
 
-/** Passes the ledger to the next daemon if the state directory fails or hangs (state/copies.ts). */
-interface LedgerCopies {
-  read(path: string): Buffer;
-  saveBehind(path: string, content: Buffer | null): boolean;
+/** Passes the ledger to the next daemon through the runtime directory, even if the state directory fails or hangs. */
+export interface LedgerCache {
+  readonly read: (path: string) => Buffer;
+  /** The next daemon finds the content as soon as this call returns. Null deletes the file. */
+  readonly save: (path: string, content: Buffer | null) => void;
 }
 
 let ledger: ConnectionLedger | null = null;
@@ -67,8 +68,8 @@ let ledger: ConnectionLedger | null = null;
  * `recordConnection` does nothing.
  * @throws ControlError with code `io` if the ledger cannot be read
  */
-export function openConnectionLedger(dir: string, log: Log, copies?: LedgerCopies): void {
-  ledger = new ConnectionLedger(join(dir, 'connections.json'), log, copies);
+export function openConnectionLedger(dir: string, log: Log, cache?: LedgerCache): void {
+  ledger = new ConnectionLedger(join(dir, 'connections.json'), log, cache);
   ledger.load();
 }
 
@@ -97,7 +98,7 @@ class ConnectionLedger {
   readonly openedMs = performance.now();
   private readonly path: string;
   private readonly log: Log;
-  private readonly copies: LedgerCopies | undefined;
+  private readonly cache: LedgerCache | undefined;
   private readonly bootId = readBootId();
   private readonly network = readlinkSync('/proc/self/ns/net');
   private readonly connections = new Set<LedgerEntry>();
@@ -106,8 +107,8 @@ class ConnectionLedger {
   /** The previous daemon's connections that are not fenced yet. */
   private orphans: readonly OrphanedConnection[] = [];
 
-  constructor(path: string, log: Log, copies: LedgerCopies | undefined) {
-    this.copies = copies;
+  constructor(path: string, log: Log, cache: LedgerCache | undefined) {
+    this.cache = cache;
     this.path = path;
     this.log = log;
   }
@@ -124,11 +125,7 @@ class ConnectionLedger {
     const remedy =
       'Wait until the servers of all remote legs have closed their old connections, and then delete the file';
     const file = { path: this.path, kind: 'connection ledger', remedy };
-    const stored = readVolatileJson(
-      file,
-      createLedgerSchema(),
-      this.copies?.read.bind(this.copies),
-    );
+    const stored = readVolatileJson(file, createLedgerSchema(), this.cache?.read);
     if (stored === null) return;
     const isThisBoot = stored.bootId === this.bootId;
     const isObservable = isThisBoot && stored.network === this.network;
@@ -203,7 +200,7 @@ class ConnectionLedger {
     const connections = [...this.connections];
     const content = connections.length === 0 ? null : { format: 1, bootId, network, connections };
     const bytes = content && Buffer.from(`${JSON.stringify(content)}\n`);
-    if (this.copies?.saveBehind(path, bytes) === true) return;
+    if (this.cache !== undefined) return this.cache.save(path, bytes);
     try {
       writeVolatileJson(path, content);
     } catch (error) {

@@ -53,7 +53,10 @@ export interface StoredWriter {
 export interface WriterStore {
   /** @throws ControlError if the list cannot be read */
   read(): readonly StoredWriter[];
-  write(writers: readonly StoredWriter[]): Promise<void>;
+  /** Stores the list if that is possible, and otherwise keeps trying in the background. Never rejects. */
+  save(writers: readonly StoredWriter[]): Promise<void>;
+  /** Waits until the list that was saved last is on the disk. @throws the error from the filesystem */
+  commit(writers: readonly StoredWriter[]): Promise<void>;
 }
 
 type Host = NonNullable<ClientKey['forwarder']>;
@@ -86,8 +89,6 @@ export class ClientRegistry {
   private readonly attaching = new Set<{ readonly name: string }>();
   private readonly saves = new SerialQueue();
   private isSaveQueued = false;
-  /** False if the last write has failed. */
-  private isStored = true;
 
   constructor(options: ClientRegistryOptions) {
     this.options = options;
@@ -353,8 +354,8 @@ export class ClientRegistry {
    * @throws ControlError with code `io`
    */
   async requireSaved(): Promise<void> {
-    const retry = async (): Promise<void> => (this.isStored ? undefined : this.write());
-    const saved = this.saves.run(retry).then(() => null, describeError);
+    const commit = (): Promise<void> => this.options.store.commit(this.listStoredWriters());
+    const saved = this.saves.run(commit).then(() => null, describeError);
     const why = await withTimeout(saved, REQUIRED_SAVE_WAIT_MS, 'the write hangs');
     if (why !== null) throw new ControlError('io', `cannot store the list of clients: ${why}`);
   }
@@ -398,20 +399,12 @@ export class ClientRegistry {
     this.isSaveQueued = true;
     void this.saves.run(async () => {
       this.isSaveQueued = false;
-      await this.write().catch((error: unknown) => {
-        const why = describeError(error);
-        this.log.warn(
-          { why },
-          'cannot store the list of clients; after a restart, idle clients may be overlooked',
-        );
-      });
+      await this.options.store.save(this.listStoredWriters());
     });
   }
 
-  private async write(): Promise<void> {
-    this.isStored = false;
-    await this.options.store.write(this.writers.map(({ device, client }) => ({ device, client })));
-    this.isStored = true;
+  private listStoredWriters(): readonly StoredWriter[] {
+    return this.writers.map(({ device, client }) => ({ device, client }));
   }
 }
 

@@ -22,7 +22,6 @@ import {
   selectStates,
   type HostState,
 } from '../../devices/peers/messages.ts';
-import { withTimeout } from '../../host/os/timing.ts';
 import { createWriter } from '../../legs/writer.ts';
 import { getHostName, listOtherPeers } from '../../nbd/remote/peers.ts';
 import { checkAbsolutePath } from './create.ts';
@@ -46,7 +45,7 @@ export async function assemble(
     ...overrides,
   });
   const { name } = device;
-  await withTimeout(manager.incidents.flush(), manager.context.store.hangTimeoutMs);
+  await manager.context.store.cache.flush();
   const [status] = await manager.status(name);
   if (status === undefined) throw new ControlError('no-device', `device ${name} does not exist`);
   const { sizeBytes } = device.exported;

@@ -32,7 +32,7 @@ export async function create(
     ? createAndList(manager, { ...argsToDeviceRequest(args), epoch: args.epoch, signal })
     : createForwarder(manager, handover, name, checkForwardArgs(args)));
   // The log has the time from which a scrub becomes overdue.
-  await manager.incidents.flush();
+  await manager.context.store.cache.flush();
   const { sizeBytes } = device.exported;
   return { name, sizeBytes, uri: manager.options.getUri(name), createdLegs };
 }

@@ -8,7 +8,6 @@ import type { Device } from '../../devices/device.ts';
 import { FailedDevice } from '../../devices/failed-device.ts';
 import type { DeviceManager } from '../../devices/manager.ts';
 import { releaseLegs, createWriter } from '../../legs/writer.ts';
-import { withTimeout } from '../../host/os/timing.ts';
 import { isManagedExternally, type DeviceRecord } from '../../state/device-record.ts';
 import { isUnconfirmedKey } from '../../state/leg-keys.ts';
 import type { Call } from './handler.ts';
@@ -70,11 +69,7 @@ export async function remove(
     manager.publish(name, { kind: 'device-removed', leg: null });
     return removed;
   });
-  const logs = [manager.transfers, manager.incidents];
-  await withTimeout(
-    Promise.all(logs.map((log) => log.remove(name))),
-    manager.context.store.hangTimeoutMs,
-  );
+  await Promise.all([manager.transfers.save(name, null), manager.incidents.save(name, null)]);
   const warnings = [...legWarnings, ...growthWarnings, ...clientWarnings];
   return {
     name,

@@ -68,13 +68,13 @@ async function setOptions(device: Device, changes: GivenOptions): Promise<void> 
   const restored = withDefaults({ checksums: keepsChecksums ? 'on' : 'off', ...before.options });
   device.definition = next;
   try {
-    await recordWriter.replace(next);
+    await recordWriter.commit({ definition: next });
     await runner.call('set-options', options);
     if (needsCommit) await runner.call('wait-for-commit', null);
   } catch (error) {
     device.definition = before;
     await runner.call('set-options', restored).catch(() => undefined);
-    await recordWriter.replace(before).catch(() => undefined);
+    await recordWriter.save({ definition: before });
     throw error;
   }
 }

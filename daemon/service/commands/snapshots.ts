@@ -27,7 +27,7 @@ export const SNAPSHOT_HANDLERS = {
     if (isFallback && failedSnapshots.some((failed) => failed.label === label)) return null;
     const fields = { label: escapeControlChars(label), error: escapeControlChars(error) };
     manager.publish(name, { kind: 'snapshot-failed', leg: null, ...fields });
-    await manager.incidents.flush();
+    await manager.context.store.cache.flush();
     return null;
   },
   'snapshot-hold': async ({ name, snapshot: ref, isHeld }, { manager, device }) => {

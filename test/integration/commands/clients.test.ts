@@ -182,7 +182,7 @@ describe('the list of clients', () => {
     await startMirror();
     mkdirSync('state/clients.json.new');
     expect(await (await startGuest()).run('write 0 4k')).toMatch(/^wrote 4096/);
-    await log.waitFor('cannot store the list of clients');
+    await log.waitFor('cannot write a file in the state directory');
   });
 
   it('may be empty after a power cut, but not invalid', async () => {

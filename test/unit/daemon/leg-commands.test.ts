@@ -71,7 +71,7 @@ it.each([
     environment,
     legList: { add: () => Promise.resolve(), refresh: () => Promise.resolve() },
     publish: () => undefined,
-    saveRecord: () => Promise.resolve(),
+    recordWriter: { commit: () => Promise.resolve(), save: () => Promise.resolve() },
     extendPeerLeg: () => Promise.resolve(),
     preallocates: false,
     mirrorUuid: null,

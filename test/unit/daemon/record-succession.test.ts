@@ -43,13 +43,8 @@ async function takeMirror(interlude: () => Promise<void>): Promise<void> {
   await host.manager.addRunning(device);
 }
 
-it("keeps the mirror's record if the forwarder looks for a lost record meanwhile", async () => {
-  await takeMirror(async () => {
-    await forwarder.stateCatchUp.verifyFiles();
-    // Timers run in order, so this one follows a rewrite that has just been scheduled.
-    await new Promise((resolve) => setTimeout(resolve, 0));
-    await forwarder.legManager.runExclusive(() => Promise.resolve());
-  });
+it("keeps the mirror's record if the forwarder saves its own meanwhile", async () => {
+  await takeMirror(() => forwarder.recordWriter.save());
   expect(readRecord()).not.toHaveProperty('forward');
 });
 

@@ -40,7 +40,7 @@ function writeRecordVersion(
   version: number,
   { name } = DEFINITION,
 ): Promise<void> {
-  return writer.replace({ ...DEFINITION, name, blockBytes: version }, LEGS);
+  return writer.commit({ definition: { ...DEFINITION, name, blockBytes: version }, legs: LEGS });
 }
 
 /**
@@ -70,7 +70,7 @@ describe('the state directory', () => {
   it('reports the errno if locking fails for a reason other than another daemon', () => {
     const calls = systemCalls();
     const noLocks = { ...calls, flock: () => ERRNO.ENOSYS };
-    expect(() => StateStore.open(join(root, 'no-locks'), noLocks)).toThrow(
+    expect(() => StateStore.open(join(root, 'no-locks'), { syscalls: noLocks })).toThrow(
       `state directory ${root}/no-locks cannot be locked: ENOSYS`,
     );
   });

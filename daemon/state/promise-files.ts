@@ -1,7 +1,9 @@
 /**
- * A directory with one file NAME.json for each export, for the facts that fence a mirror on another host
- * (owner-files.ts and outdated-marks.ts). Unlike a write of `DeviceFiles`, a failed write has no effect,
- * and is not repeated.
+ * Stores the *promises* of the state directory: the facts that fence a mirror on another host (owner-files.ts and
+ * outdated-marks.ts). The other kind of file is a cache (cache.ts).
+ *
+ * Another host acts on the reply that a promise has been stored, so a promise is written through. A failed write
+ * refuses the operation and is not repeated. There are no copies, because an outdated one would be unsafe.
  */
 import { join } from 'node:path';
 import type * as z from 'zod';
@@ -20,12 +22,10 @@ interface FileType<T> {
   readonly schema: z.ZodType<T>;
 }
 
-/** Reads and writes the files by export name. */
-export class FencingFiles<T> {
+/** A directory with one file NAME.json for each export. */
+export class PromiseFiles<T> {
   protected readonly dir: string;
   private readonly type: FileType<T>;
-  /** The content that was last read or written, which stays valid if another program deletes the file. */
-  private readonly known = new Map<string, T>();
   private readonly writes = new SerialQueue();
 
   constructor(dir: string, type: FileType<T>) {
@@ -39,15 +39,7 @@ export class FencingFiles<T> {
    */
   read(name: string): T | null {
     const { kind, remedy, schema } = this.type;
-    try {
-      const stored = readStateJson({ path: this.getPath(name), kind, remedy }, schema);
-      if (stored !== null) this.known.set(name, stored);
-    } catch (error) {
-      // The error advises the operator to delete the file, so that must have an effect.
-      this.known.delete(name);
-      throw error;
-    }
-    return this.known.get(name) ?? null;
+    return readStateJson({ path: this.getPath(name), kind, remedy }, schema);
   }
 
   /**
@@ -55,7 +47,8 @@ export class FencingFiles<T> {
    * @throws the error from the filesystem
    */
   write(name: string, content: T): Promise<void> {
-    return this.writes.run(() => this.replace(name, content));
+    const file = new AtomicFile(this.getPath(name), this.getSpareName(name));
+    return this.writes.run(() => file.replace(`${JSON.stringify(content)}\n`));
   }
 
   /** Durably deletes the file, if there is one. @throws the error from the filesystem */
@@ -63,25 +56,11 @@ export class FencingFiles<T> {
     return this.writes.run(async () => {
       if (await this.exists(name))
         await removeFileDurably(this.getPath(name), this.getSpareName(name));
-      this.known.delete(name);
-    });
-  }
-
-  /** Writes a file again that another program has deleted. @throws the error from the filesystem */
-  restoreIfDeleted(name: string): Promise<void> {
-    return this.writes.run(async () => {
-      const content = this.known.get(name);
-      if (content !== undefined && !(await this.exists(name))) await this.replace(name, content);
     });
   }
 
   async exists(name: string): Promise<boolean> {
     return !(await isAbsent(this.getPath(name)));
-  }
-
-  private replace(name: string, content: T): Promise<void> {
-    const file = new AtomicFile(this.getPath(name), this.getSpareName(name));
-    return file.replace(`${JSON.stringify(content)}\n`, () => this.known.set(name, content));
   }
 
   protected getPath(name: string): string {
