@@ -4,13 +4,8 @@
  * failure into one line on standard error and an exit code from core/control/error.ts.
  */
 import { Command, CommanderError } from 'commander';
-import {
-  ControlError,
-  EXIT,
-  escapeControlChars,
-  getErrorMessage,
-  isSystemError,
-} from '../core/control/error.ts';
+import { isSystemError } from '../core/base/expected-errors.ts';
+import { ControlError, EXIT, escapeControlChars, getErrorMessage } from '../core/control/error.ts';
 import { VERSION } from '../core/control/version.ts';
 import { reflow } from '../core/control/reflow.ts';
 import { checkPlatform } from '../daemon/library/platform.ts';

@@ -6,6 +6,7 @@
 import { lstatSync, mkdtempSync, readdirSync, rmSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { dirname, join, resolve } from 'node:path';
+import { isSystemError, isOperationalError } from '../core/base/expected-errors.ts';
 import { ControlError } from '../core/control/error.ts';
 import { loadConfig, NO_CONFIG } from './service/config/load.ts';
 import { openLog, type DaemonLog } from './host/log/log.ts';
@@ -135,8 +136,9 @@ function removeAbandonedStateDirs(parent: string): void {
       if (readdirSync(join(dir, 'devices')).length === 0) continue;
       StateStore.open(dir).close();
       rmSync(dir, { recursive: true });
-    } catch {
+    } catch (error) {
       // A running server has locked the directory, or is creating or removing it.
+      if (!isOperationalError(error)) throw error;
     }
   }
 }
@@ -145,7 +147,8 @@ function listStateDirs(parent: string): readonly string[] {
   try {
     const names = readdirSync(parent).filter((name) => name.startsWith(STATE_DIR_PREFIX));
     return names.map((name) => join(parent, name));
-  } catch {
+  } catch (error) {
+    if (!isSystemError(error)) throw error;
     // A shared temporary directory can be writable without being readable.
     return [];
   }

@@ -5,6 +5,7 @@ import { isDeepStrictEqual } from 'node:util';
 import { destination, pino } from 'pino';
 
 import { DriverError } from './rules/error.ts';
+import { ignore } from '../core/base/expected-errors.ts';
 import { getErrorMessage } from '../core/control/error.ts';
 
 export const log = pino(
@@ -78,7 +79,7 @@ export class Scheduler {
       }
       await sleep(MIN_PASS_INTERVAL_MS);
       const waitMs = this.wanted.size > 0 ? 2 * FIRST_RETRY_MS : idleMs;
-      await sleep(waitMs, undefined, { signal: this.alarm.signal }).catch(() => undefined);
+      await sleep(waitMs, undefined, { signal: this.alarm.signal }).catch(ignore(['ABORT_ERR']));
     }
   }
 

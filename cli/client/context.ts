@@ -9,6 +9,7 @@
 import { accessSync, constants, existsSync } from 'node:fs';
 import { dirname, join, resolve } from 'node:path';
 import { Command, InvalidArgumentError, Option } from 'commander';
+import { isSystemError } from '../../core/base/expected-errors.ts';
 import { parseSize, SIZE_FORMAT } from '../../core/base/units.ts';
 import { ControlError, escapeControlChars } from '../../core/control/error.ts';
 import { isLegUri, validateLegAddress } from '../../core/control/leg-name.ts';
@@ -102,7 +103,8 @@ function canConnect(socketPath: string): boolean {
   try {
     accessSync(socketPath, constants.W_OK);
     return true;
-  } catch {
+  } catch (error) {
+    if (!isSystemError(error)) throw error;
     return false;
   }
 }

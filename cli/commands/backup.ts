@@ -3,6 +3,7 @@
 import { statSync } from 'node:fs';
 import { dirname, resolve } from 'node:path';
 import type { Command } from 'commander';
+import { isSystemError } from '../../core/base/expected-errors.ts';
 import { pickRetention } from '../../core/base/retention.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { splitSnapshotName } from '../../core/control/name.ts';
@@ -195,8 +196,9 @@ function findMountPoint(path: string): string {
   if (parent === path) return path;
   try {
     if (statSync(path).dev !== statSync(parent).dev) return path;
-  } catch {
+  } catch (error) {
     // A missing directory will be created in its parent. The backup reports any other error.
+    if (!isSystemError(error)) throw error;
   }
   return findMountPoint(parent);
 }

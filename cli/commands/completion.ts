@@ -5,6 +5,8 @@
 
 import { Argument } from 'commander';
 import type { Command } from 'commander';
+import { fallBackOn } from '../../core/base/expected-errors.ts';
+import { isControlError } from '../../core/control/error.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { SCRIPTS, SHELLS, findCompletions } from '../help/completion.ts';
 import type { Shell } from '../help/completion.ts';
@@ -49,7 +51,9 @@ export function addComplete(program: Command): void {
     const { words, takesDevice } = findCompletions(program, typed);
     const context = new CommandContext(command);
     const none = { devices: [] };
-    const { devices } = takesDevice ? await context.call('ls', {}).catch(() => none) : none;
+    const { devices } = takesDevice
+      ? await context.call('ls', {}).catch(fallBackOn(isControlError, none))
+      : none;
     const lines = [...words, ...devices.map(({ name }) => [name, 'device'] as const)];
     context.print(
       lines,

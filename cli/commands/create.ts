@@ -3,6 +3,7 @@
 import { existsSync, statfsSync, statSync } from 'node:fs';
 import { dirname } from 'node:path';
 import { Option, type Command } from 'commander';
+import { isSystemError } from '../../core/base/expected-errors.ts';
 import { BLOCK_SIZES } from '../../core/control/transfers.ts';
 import { formatBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
@@ -237,9 +238,10 @@ function formatFreeSpaceWarnings({ createdLegs, sizeBytes }: CreateReport): stri
       const { bavail, bsize } = statfsSync(dirname(leg));
       const disk = disks.get(dev) ?? { freeBytes: bavail * bsize, legs: [] };
       disks.set(dev, { ...disk, legs: [...disk.legs, leg] });
-    } catch {
+    } catch (error) {
       // Skip a leg whose directory cannot be examined. A user who can access the control socket
       // does not necessarily have access to that directory.
+      if (!isSystemError(error)) throw error;
     }
   }
   return [...disks.values()].flatMap(({ freeBytes, legs }) => {

@@ -5,9 +5,15 @@
 
 import { resolve } from 'node:path';
 import { Option, type Command } from 'commander';
+import { fallBackOn, ignore } from '../../core/base/expected-errors.ts';
 import { pickRetention } from '../../core/base/retention.ts';
 import { formatBytes } from '../../core/base/units.ts';
-import { ControlError, forwardedError } from '../../core/control/error.ts';
+import {
+  ControlError,
+  forwardedError,
+  isControlError,
+  getErrorMessage,
+} from '../../core/control/error.ts';
 import { toLegDeviceName } from '../../core/control/leg-name.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import {
@@ -275,7 +281,7 @@ async function listSourceHosts(
   peer: string,
 ): Promise<readonly string[]> {
   // The device may not exist yet, and later steps report any other failure.
-  const report = await context.call('status', { name }).catch(() => null);
+  const report = await context.call('status', { name }).catch(fallBackOn(isControlError, null));
   return report?.devices[0]?.transfers.find((one) => one.peer === peer)?.sourceHosts ?? [];
 }
 
@@ -312,7 +318,7 @@ async function mustCreateDevice(
       if (options.on !== undefined)
         await context
           .call('create', { name, on: options.on, sizeBytes: existing.sizeBytes ?? undefined })
-          .catch(() => undefined);
+          .catch(ignore(isControlError));
       return false;
     }
     const remedy = `Choose another name, or omit ${options.on ? '--on' : '--mirror'} to overwrite that device`;
@@ -366,7 +372,9 @@ async function withNewDevice<T>(
     await context.call('remove', { name, force: true, deleteLegs: on !== undefined });
     // The daemon's files may be out of this user's reach.
     for (const leg of createdLegs)
-      await deleteLegPath(leg).catch(() => context.printWarnings([`cannot delete ${leg}`]));
+      await deleteLegPath(leg).catch((failure: unknown) =>
+        context.printWarnings([`cannot delete ${leg}: ${getErrorMessage(failure)}`]),
+      );
     throw new ControlError(
       'no-space',
       `cannot fill the new device ${name}: its legs ran out of space, so the device has been removed. ` +

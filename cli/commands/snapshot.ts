@@ -5,8 +5,9 @@
 
 import { setTimeout as sleep } from 'node:timers/promises';
 import { Option, type Command } from 'commander';
+import { ignore } from '../../core/base/expected-errors.ts';
 import { hasRetention, type RetentionPolicy } from '../../core/base/retention.ts';
-import { ControlError, getErrorMessage } from '../../core/control/error.ts';
+import { ControlError, getErrorMessage, isControlError } from '../../core/control/error.ts';
 import { splitSnapshotName } from '../../core/control/name.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
@@ -121,7 +122,9 @@ function addSnapshotCreate(parent: Command): void {
       for (const target of isScheduled ? targets : []) {
         const args = { name: splitSnapshotName(target).device, ...failure };
         // The error of the snapshot matters more than that of the report.
-        await context.call('snapshot-failed', args, REPORT_TIMEOUT_MS).catch(() => undefined);
+        await context
+          .call('snapshot-failed', args, REPORT_TIMEOUT_MS)
+          .catch(ignore(isControlError));
       }
       throw error;
     }

@@ -4,9 +4,10 @@
  */
 
 import { InvalidArgumentError, Option, type Command } from 'commander';
+import { ignore } from '../../core/base/expected-errors.ts';
 import type { RetentionPolicy } from '../../core/base/retention.ts';
 import { parseSize } from '../../core/base/units.ts';
-import { ControlError } from '../../core/control/error.ts';
+import { ControlError, isControlError } from '../../core/control/error.ts';
 import { describeUnreadable, RANGES_IN_ERROR } from '../../core/control/snapshots.ts';
 import type { CommandArgs } from '../../core/control/commands.ts';
 import {
@@ -135,7 +136,7 @@ export async function trackTransfer<T>(
             sourceHosts,
             outcome: { code: 'started' },
           })
-          .catch(() => undefined);
+          .catch(ignore(isControlError));
       },
       finished: ({ snapshot, unreadable }, mountPoint) => {
         if (unreadable.totalBytes === 0)
@@ -146,7 +147,9 @@ export async function trackTransfer<T>(
     });
   } catch (error) {
     if (progress.hasStarted || !(error instanceof ControlError && error.code === 'busy'))
-      await report({ code: 'failed', error: (error as Error).message }).catch(() => undefined);
+      await report({ code: 'failed', error: (error as Error).message }).catch(
+        ignore(isControlError),
+      );
     throw error;
   } finally {
     daemon.close();

@@ -5,6 +5,7 @@
 
 import { stat } from 'node:fs/promises';
 import type { Command } from 'commander';
+import { fallBackOn, isSystemError } from '../../core/base/expected-errors.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { formatBytes } from '../../core/base/units.ts';
 import type { VerifyReport } from '../../core/control/verify.ts';
@@ -54,7 +55,7 @@ export function addVerify(program: Command): void {
   command.action(async (legArg: string) => {
     const context = new CommandContext(command);
     const leg = resolveLegPath(legArg);
-    if ((await stat(leg).catch(() => null))?.isDirectory() === true)
+    if ((await stat(leg).catch(fallBackOn(isSystemError, null)))?.isDirectory() === true)
       return verifyDirectory(context, leg);
     const images = await import('../local/transfer/image.ts');
     if (images.isBackupImage(images.resolveImage(leg))) return verifyImage(context, leg);

@@ -6,7 +6,8 @@
 import { resolve } from 'node:path';
 import type { Command } from 'commander';
 import { CommanderError } from 'commander';
-import { ControlError, EXIT } from '../../core/control/error.ts';
+import { fallBackOn } from '../../core/base/expected-errors.ts';
+import { ControlError, EXIT, isControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
 import { CommandContext, getFirstExample } from '../client/context.ts';
@@ -102,10 +103,9 @@ async function suggestFromStatus(
   if (!['no-device', 'no-leg', 'busy', 'would-lose-data'].includes(code)) return '';
   // The message ends with a command, which must stay fit for pasting.
   if (refusal !== undefined && 'advice' in refusal) return '';
-  const devices = await new CommandContext(program).call('status', {}).then(
-    (report) => report.devices,
-    () => [],
-  );
+  const devices = await new CommandContext(program)
+    .call('status', {})
+    .then((report) => report.devices, fallBackOn(isControlError, []));
   const paths = args.map((word) => resolve(word));
   const hasNamedLeg = ({ legs }: DeviceStatus): boolean =>
     legs.some(({ leg }) => paths.includes(leg));

@@ -3,8 +3,9 @@
  * in a browser, so it reaches the daemon's control socket and runs `dmio` through the user's
  * Cockpit session, with administrative access if the user has turned that on.
  */
+import { fallBackOn, isOperationalError } from '../../core/base/expected-errors.ts';
 import type { CommandArgs, CommandName, CommandResults } from '../../core/control/commands.ts';
-import { fromReplyError, type ReplyError } from '../../core/control/reply.ts';
+import { fromReplyError, parseJson, type ReplyError } from '../../core/control/reply.ts';
 import { PendingCalls } from '../client/pending-calls.ts';
 
 /** The part of the channel API of Cockpit's base1/cockpit.js that this page uses. */
@@ -106,12 +107,10 @@ export async function runProgram(args: readonly string[]): Promise<string> {
 }
 
 function parseDmioError({ problem, message = '' }: CloseInfo): Error {
-  try {
-    const lastLine = message.trim().split('\n').at(-1) ?? '';
-    return fromReplyError((JSON.parse(lastLine) as { error: ReplyError }).error);
-  } catch {
-    return new Error(`Cannot run dmio: ${message === '' ? (problem ?? 'unknown error') : message}`);
-  }
+  const lastLine = message.trim().split('\n').at(-1) ?? '';
+  const reply = parseJson(lastLine) as { error?: ReplyError } | null | undefined;
+  if (reply?.error !== undefined) return fromReplyError(reply.error);
+  return new Error(`Cannot run dmio: ${message === '' ? (problem ?? 'unknown error') : message}`);
 }
 
 /**
@@ -121,6 +120,6 @@ function parseDmioError({ problem, message = '' }: CloseInfo): Error {
 async function findControlSocket(): Promise<string> {
   const output = await cockpit
     .spawn(['printenv', 'DMIO_CONTROL'], { err: 'ignore' })
-    .catch(() => '');
+    .catch(fallBackOn(isOperationalError, ''));
   return output.trim() === '' ? DEFAULT_CONTROL_SOCKET : output.trim();
 }

@@ -1,4 +1,5 @@
 /* Finds the disks that the Cockpit page offers as legs. */
+import { fallBackOn, isOperationalError } from '../../core/base/expected-errors.ts';
 import { formatBytes } from '../../core/base/units.ts';
 import { runProgram } from './cockpit.ts';
 
@@ -38,7 +39,7 @@ export async function listUnusedDisks(): Promise<Disk[]> {
   const [tree, links] = await Promise.all([
     runProgram([...LSBLK, COLUMNS]),
     // The directory does not exist if no disk has an ID.
-    runProgram(FIND_LINKS).catch(() => ''),
+    runProgram(FIND_LINKS).catch(fallBackOn(isOperationalError, '')),
   ]);
   const { blockdevices } = JSON.parse(tree) as { blockdevices: readonly BlockDevice[] };
   // lsblk repeats a device under each of its parents.

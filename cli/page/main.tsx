@@ -6,6 +6,7 @@
  */
 import { useEffect, useRef, useState } from 'react';
 import { createRoot } from 'react-dom/client';
+import { percentDecode } from '../../core/base/utf8.ts';
 import { formatAdvice } from '../../core/control/device-text.ts';
 import { formatHeadline, needsAttention } from '../../core/control/redundancy.ts';
 import type { DeviceDetails, DeviceStatus } from '../../core/control/status.ts';
@@ -141,11 +142,7 @@ async function fetchOverview(open: string[]): Promise<Overview> {
  * open device is kept in the URL so that users can share a link to the device.
  */
 function getDeviceFromUrl(): string | null {
-  try {
-    return decodeURIComponent(location.hash.replace(/^#\/?/, ''));
-  } catch {
-    return null;
-  }
+  return percentDecode(location.hash.replace(/^#\/?/, '')) ?? null;
 }
 
 function Page() {

@@ -3,7 +3,9 @@
  * the daemon and drawn as one line on standard error, and only if standard error is a terminal.
  */
 import { setTimeout as sleep } from 'node:timers/promises';
+import { fallBackOn } from '../../core/base/expected-errors.ts';
 import type { CommandArgs, CommandName, CommandResults } from '../../core/control/commands.ts';
+import { isControlError } from '../../core/control/error.ts';
 import type { ControlConnection } from '../client/connection.ts';
 import type { CommandContext } from '../client/context.ts';
 import { isTerminal, ProgressLine } from './screen.ts';
@@ -33,10 +35,7 @@ export async function callWithProgress<C extends CommandName>(
   const daemon = context.connect();
   const answer = daemon.call(command, args);
   let isSettled = false;
-  const settled = answer.then(
-    () => (isSettled = true),
-    () => (isSettled = true),
-  );
+  const settled = Promise.allSettled([answer]).then(() => (isSettled = true));
   const line = new ProgressLine();
   try {
     // Wait before the first poll, so that a command that finishes quickly shows no progress line.
@@ -61,7 +60,7 @@ async function showResyncProgress(
   name: string,
   line: ProgressLine,
 ): Promise<void> {
-  const report = await daemon.call('status', { name }).catch(() => null);
+  const report = await daemon.call('status', { name }).catch(fallBackOn(isControlError, null));
   const device = report?.devices[0];
   if (device === undefined) return;
   const { state, resync } = device;

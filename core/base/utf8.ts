@@ -17,9 +17,15 @@ export function decodeUtf8(bytes: Uint8Array, start: number, end: number): strin
     if (byte === 0) return undefined;
     escaped += `%${byte.toString(16).padStart(2, '0')}`;
   }
+  return percentDecode(escaped);
+}
+
+/** Like `decodeURIComponent`, but returns undefined for malformed text. */
+export function percentDecode(text: string): string | undefined {
   try {
-    return decodeURIComponent(escaped);
-  } catch {
+    return decodeURIComponent(text);
+  } catch (error) {
+    if (!(error instanceof URIError)) throw error;
     return undefined;
   }
 }
@@ -32,7 +38,8 @@ export function encodeUtf8(text: string): Uint8Array | undefined {
   let escaped: string;
   try {
     escaped = encodeURIComponent(text);
-  } catch {
+  } catch (error) {
+    if (!(error instanceof URIError)) throw error;
     return undefined;
   }
   const bytes: number[] = [];

@@ -119,7 +119,6 @@ export function getErrorMessage(error: unknown): string {
   return error instanceof Error ? error.message : String(error);
 }
 
-/** Returns true for a failed system call, which commands report with the code `io`. */
-export function isSystemError(error: unknown): error is { readonly syscall: unknown } {
-  return typeof error === 'object' && error !== null && 'syscall' in error;
+export function isControlError(error: unknown): error is ControlError {
+  return error instanceof ControlError;
 }

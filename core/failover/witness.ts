@@ -12,6 +12,7 @@ import * as z from 'zod';
 import { hasControlChars } from '../base/control-chars.ts';
 import { ControlError } from '../control/error.ts';
 import { findPeerHost } from '../control/leg-name.ts';
+import { parseJson } from '../control/reply.ts';
 import {
   FailoverProtocol,
   isInSync,
@@ -349,12 +350,7 @@ export function listInSyncLegs({ legs }: Pick<Mirror, 'legs'>): string[] {
  * @throws ControlError for the record of a newer version
  */
 export function parseRecord(value: string | null): WitnessRecord | null {
-  let json: unknown = null;
-  try {
-    json = JSON.parse(value ?? 'null');
-  } catch {
-    return null;
-  }
+  const json = parseJson(value ?? 'null');
   const format = formatSchema.safeParse(json).data?.format ?? FORMAT;
   if (format <= FORMAT) return recordSchema.safeParse(json).data ?? null;
   throw new ControlError(

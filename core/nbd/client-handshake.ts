@@ -752,7 +752,8 @@ function isAccepted(answer: Uint8Array): boolean {
   try {
     const parsed: unknown = JSON.parse(decodeUtf8(answer, 0, answer.length) ?? '');
     return typeof parsed === 'object' && parsed !== null && 'result' in parsed;
-  } catch {
+  } catch (error) {
+    if (!(error instanceof SyntaxError)) throw error;
     return false;
   }
 }

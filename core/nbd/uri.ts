@@ -12,7 +12,7 @@
  */
 
 import { LIMIT } from './proto.ts';
-import { encodeUtf8 } from '../base/utf8.ts';
+import { encodeUtf8, percentDecode } from '../base/utf8.ts';
 
 export type SocketAddress =
   | { readonly kind: 'tcp'; readonly host: string; readonly port: number }
@@ -241,12 +241,4 @@ function parseUnixAddress(authority: string, { socket }: QueryOptions): NbdUri['
     return `the socket path is too long: ${bytes} bytes (maximum ${MAX_SOCKET_PATH_BYTES})`;
   }
   return { kind: 'unix', path: socket };
-}
-
-function percentDecode(text: string): string | undefined {
-  try {
-    return decodeURIComponent(text);
-  } catch {
-    return undefined;
-  }
 }

@@ -2,6 +2,7 @@
  * Decides when the end of a certificate or revocation list is a condition of a device. TLS checks the
  * dates only in a handshake, so nothing else would show a problem before the next restart or reconnect.
  */
+import { ignore, isOperationalError } from '../../core/base/expected-errors.ts';
 import { advise } from '../../core/control/device-text.ts';
 import { isLegDeviceName } from '../../core/control/leg-name.ts';
 import type { Condition, DeviceStatus } from '../../core/control/status.ts';
@@ -47,7 +48,7 @@ export class CertificateWatch {
     const discovery = { selectExport: () => undefined };
     connectNbd(uri, getConnectTimeoutMs(uri), undefined, discovery).connected.then(
       ({ socket }) => socket.destroy(),
-      () => undefined,
+      ignore(isOperationalError),
     );
   }
 }

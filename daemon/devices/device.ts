@@ -1,6 +1,7 @@
 // A running device in the control thread, which ties together its export, runner, open legs and record.
+import { fallBackOn, ignore, isOperationalError } from '../../core/base/expected-errors.ts';
 import type { Log } from '../../core/base/ports.ts';
-import { ControlError } from '../../core/control/error.ts';
+import { ControlError, isControlError } from '../../core/control/error.ts';
 import { isLegUri, isPeerLeg, listPeerHosts } from '../../core/control/leg-name.ts';
 import { resolveLegTimeoutMs } from '../../core/control/leg-timeout.ts';
 import type {
@@ -127,7 +128,7 @@ export class Device {
     if (currentLegs.stateFile !== null) currentLegs.stateFile.timeouts = currentLegs.timeouts;
     // The call fails if the device has already stopped.
     currentLegs.onTakenOver = (leg, why) =>
-      void runner.call('report-leg-taken-over', { leg, why }).catch(() => undefined);
+      void runner.call('report-leg-taken-over', { leg, why }).catch(ignore(isControlError));
     this.legManager = new LegManager({
       name,
       mirrorUuid: this.definition.mirrorUuid,
@@ -242,7 +243,7 @@ export class Device {
    */
   async releaseBackupSnapshot(id: string): Promise<void> {
     const args = { ref: id, keepBookmark: true, force: true, onlySnapshot: true };
-    await this.runner.call('snapshot-remove', args).catch(() => undefined);
+    await this.runner.call('snapshot-remove', args).catch(ignore(isControlError));
   }
 
   /** The number of NBD connections to the device, including those to `DEVICE@...`. */
@@ -406,7 +407,7 @@ export class Device {
     this.autoReAdd.stop();
     this.changeState({ kind: 'taken-over', cause: event.cause });
     // The record writer logs a failed write and reports it in the status.
-    this.recordWriter.saveTakeover(event.cause).catch(() => undefined);
+    this.recordWriter.saveTakeover(event.cause).catch(ignore(isControlError));
   }
 
   progress(): number {
@@ -462,7 +463,7 @@ export class Device {
     await this.exported.beginShutdown();
     const errno = await this.runner.drainAndStop();
     // The call fails if the I/O thread has died.
-    await this.stateCatchUp.updateCopy().catch(() => undefined);
+    await this.stateCatchUp.updateCopy().catch(ignore(isOperationalError));
     const isExempt = this.currentLegs.isReadOnly || this.state.kind === 'taken-over';
     return isExempt ? undefined : describeShutdownError(errno);
   }
@@ -474,7 +475,9 @@ export class Device {
    */
   async releaseIdleLegs(): Promise<void> {
     // The call fails if the I/O thread has died, and the legs are then idle.
-    const busy = await this.runner.call('list-busy-legs', null).catch(() => []);
+    const busy = await this.runner
+      .call('list-busy-legs', null)
+      .catch(fallBackOn(isControlError, []));
     if (busy.length === 0) return;
     await saveWriteStamps(this.currentLegs, this.recordWriter, busy);
     await this.currentLegs.closeAllExcept(busy);

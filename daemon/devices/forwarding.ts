@@ -10,10 +10,11 @@
 import { isDeepStrictEqual } from 'node:util';
 
 import { assert } from '../../core/base/assert.ts';
+import { ignore, isOperationalError } from '../../core/base/expected-errors.ts';
 import type { Log } from '../../core/base/ports.ts';
 import { SECTOR_SIZE, sectorsFloor } from '../../core/base/units.ts';
 import { REQ_OP } from '../../core/block/op.ts';
-import { ControlError } from '../../core/control/error.ts';
+import { ControlError, isControlError } from '../../core/control/error.ts';
 import {
   decideLocalAccess,
   isRightSpent,
@@ -249,7 +250,7 @@ export class Forwarding {
 
   /** Tells the serving host that this host, whose loop has stopped, has no clients. Never rejects. */
   async releaseRight(): Promise<void> {
-    await ask(this.target, { action: 'idle', ...this.sender }).catch(() => undefined);
+    await ask(this.target, { action: 'idle', ...this.sender }).catch(ignore(isControlError));
   }
 
   async withClient<T>(action: () => Promise<T>): Promise<T> {
@@ -308,7 +309,7 @@ export class Forwarding {
     );
     if (server === undefined || signal.aborted) return;
     // The status reports a record that cannot be written.
-    await this.adoptServer(server).catch(() => undefined);
+    await this.adoptServer(server).catch(ignore(isOperationalError));
     await this.disconnect();
     this.wake();
   }
@@ -397,7 +398,7 @@ export class Forwarding {
         'this host was declared lost, so its clients can no longer write',
       );
     // The status reports a record that cannot be written.
-    await this.save(withRevocation(definition, isRevoked)).catch(() => undefined);
+    await this.save(withRevocation(definition, isRevoked)).catch(ignore(isControlError));
   }
 
   /**
@@ -412,7 +413,7 @@ export class Forwarding {
     if (signal.aborted) return null;
     if (typeof answer !== 'string') {
       // The status reports a record that cannot be written.
-      await this.learn(answer.state).catch(() => undefined);
+      await this.learn(answer.state).catch(ignore(isOperationalError));
       await this.replaceIfSilent();
       return null;
     }
@@ -487,7 +488,7 @@ export class Forwarding {
     const { link } = this;
     if (link === null) return;
     // The call fails if the I/O thread has died, which also ends the connection.
-    await this.device.runner.call('forward-disconnect', null).catch(() => undefined);
+    await this.device.runner.call('forward-disconnect', null).catch(ignore(isControlError));
     await link.ended;
   }
 

@@ -9,7 +9,8 @@
  */
 import { randomBytes } from 'node:crypto';
 
-import { ControlError } from '../../core/control/error.ts';
+import { fallBackOn, ignore, isOperationalError } from '../../core/base/expected-errors.ts';
+import { ControlError, isControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type {
   Condition,
@@ -167,7 +168,9 @@ export class DeviceManager {
   async addRunning(device: Device): Promise<void> {
     this.devices.set(device.name, device);
     if (!device.hasStoreSpace) return;
-    const loaded = device.runner.call('snapshot-wait', null).catch(() => null);
+    const loaded = device.runner
+      .call('snapshot-wait', null)
+      .catch(fallBackOn(isControlError, null));
     this.starting.onStoreLoading(device.name, loaded);
     // The status reports a store that cannot be opened.
     const released = device.getStoreStatus().then(
@@ -175,7 +178,7 @@ export class DeviceManager {
         for (const { id, label } of status?.checkpoints.filter(isSnapshot) ?? [])
           if (label === BACKUP_LABEL) await device.releaseBackupSnapshot(id);
       },
-      () => null,
+      fallBackOn(isControlError, null),
     );
     await withTimeout(released, STORE_LOAD_WAIT_MS);
   }
@@ -477,7 +480,9 @@ export class DeviceManager {
 
   /** Resolves when the device is in sync, has failed or is gone, or after `timeoutMs`. */
   async waitForSync(name: string, timeoutMs: number): Promise<void> {
-    await this.wait(name, { timeoutMs }, new AbortController().signal).catch(() => undefined);
+    await this.wait(name, { timeoutMs }, new AbortController().signal).catch(
+      ignore(isOperationalError),
+    );
   }
 
   subscribe(listener: (name: string) => void, signal: AbortSignal): void {

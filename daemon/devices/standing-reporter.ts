@@ -1,4 +1,6 @@
 /** The mirror's side of outdating (core/handover/outdating.ts). */
+import { fallBackOn } from '../../core/base/expected-errors.ts';
+import { isControlError } from '../../core/control/error.ts';
 import { withDefaults } from '../../core/control/options.ts';
 import type { Log } from '../../core/base/ports.ts';
 import { parsePeerUri } from '../../core/nbd/uri.ts';
@@ -52,7 +54,9 @@ export class StandingReporter {
     const paths = [...currentLegs.openPaths, ...currentLegs.keys.keys()];
     if (this.isStopped || paths.every((path) => parsePeerUri(path) === null)) return;
     // The call fails if the device has stopped.
-    const legs = await runner.call('list-leg-standings', null).catch(() => []);
+    const legs = await runner
+      .call('list-leg-standings', null)
+      .catch(fallBackOn(isControlError, []));
     for (const leg of legs) {
       const key = `${leg.uuid} ${leg.transitionCount}`;
       if (leg.standing === null) this.retryLater();

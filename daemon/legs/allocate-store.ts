@@ -7,6 +7,7 @@ import { fstat, ftruncate } from 'node:fs';
 import { statfs } from 'node:fs/promises';
 import { promisify } from 'node:util';
 import { errnoName, ERRNO } from '../../core/base/errno.ts';
+import { fallBackOn, ignore, isOperationalError } from '../../core/base/expected-errors.ts';
 import { formatBytes, sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { openErrorToControlError } from '../host/files/classify-open-error.ts';
@@ -47,7 +48,8 @@ export async function allocateStore(
       );
     }
   } catch (error) {
-    for (const { file } of files) await file.runCall(releaseBeyondEnd).catch(() => undefined);
+    for (const { file } of files)
+      await file.runCall(releaseBeyondEnd).catch(ignore(isOperationalError));
     throw error;
   }
   await extendFiles(files);
@@ -64,7 +66,8 @@ export async function extendFiles(
   try {
     if (preallocate) for (const { file, sectors } of files) await preallocateFile(file, sectors);
   } catch (error) {
-    for (const { file } of files) await file.runCall(releaseBeyondEnd).catch(() => undefined);
+    for (const { file } of files)
+      await file.runCall(releaseBeyondEnd).catch(ignore(isOperationalError));
     throw error;
   }
   for (const { file, sectors } of files) {
@@ -76,7 +79,9 @@ export async function extendFiles(
 }
 
 async function hasFreeSpace(file: FileDevice, bytes: number): Promise<boolean> {
-  const found = await file.runCall((fd) => statfs(`/proc/self/fd/${fd}`)).catch(() => null);
+  const found = await file
+    .runCall((fd) => statfs(`/proc/self/fd/${fd}`))
+    .catch(fallBackOn(isOperationalError, null));
   return found === null || found.blocks === 0 || found.bavail * found.bsize >= bytes;
 }
 

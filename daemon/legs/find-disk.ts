@@ -10,6 +10,7 @@
 import { readdir, realpath, stat } from 'node:fs/promises';
 import { join } from 'node:path';
 import { formatDeviceNumber } from '../../core/base/device-number.ts';
+import { fallBackOn, isSystemError } from '../../core/base/expected-errors.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import type { LegMetadata } from '../../core/mirror/format/superblock.ts';
 import type { LegRecord } from '../../core/mirror/superblock/update.ts';
@@ -74,7 +75,7 @@ export async function sightDisk(
   const link = getLegLink(leg);
   for (const path of isFoundByUuid(leg) ? [link, leg.path] : [leg.path]) {
     if (!path.startsWith('/dev/')) continue;
-    const stats = await stat(path, { bigint: true }).catch(() => null);
+    const stats = await stat(path, { bigint: true }).catch(fallBackOn(isSystemError, null));
     if (stats === null || (stats.isBlockDevice() && !hasMedium(stats.rdev))) continue;
     const key = (await readPathIdentity(path)) ?? stats.rdev;
     return { id: `${path} ${key}`, isLinked: path === link };
@@ -93,13 +94,13 @@ export async function isConnected(leg: SoughtLeg, hasUdev: boolean): Promise<boo
 
 /** Returns the nodes of the disks that udev has recognized as legs of a mirror, except removed legs. */
 export async function listLinkedDisks(mirrorUuid: string): Promise<readonly string[]> {
-  const names = await readdir(LINK_DIR).catch(() => []);
-  const links = names.filter((n) => n.startsWith(LINK_PREFIX) && !n.startsWith(REMOVED_PREFIX));
+  const links = (await listLinks()).filter((name) => !name.startsWith(REMOVED_PREFIX));
   const nodes = links.map(async (name) => {
     const node = await resolveLink(join(LINK_DIR, name));
-    const stats = node === null ? null : await stat(node, { bigint: true }).catch(() => null);
+    if (node === null) return [];
+    const stats = await stat(node, { bigint: true }).catch(fallBackOn(isSystemError, null));
     const entry = stats && tryReadFile(`/run/udev/data/b${formatDeviceNumber(stats.rdev)}`);
-    return node !== null && entry?.includes(`E:DMIOD_MIRROR_UUID=${mirrorUuid}\n`) ? [node] : [];
+    return entry?.includes(`E:DMIOD_MIRROR_UUID=${mirrorUuid}\n`) ? [node] : [];
   });
   return (await Promise.all(nodes)).flat();
 }
@@ -110,12 +111,17 @@ export async function resolveDiskNode(path: string): Promise<string | null> {
 }
 
 async function isLinkedLeg(node: string): Promise<boolean> {
-  const links = (await readdir(LINK_DIR).catch(() => [])).filter((n) => n.startsWith(LINK_PREFIX));
+  const links = await listLinks();
   return (await Promise.all(links.map((n) => resolveLink(join(LINK_DIR, n))))).includes(node);
 }
 
+async function listLinks(): Promise<string[]> {
+  const names = await readdir(LINK_DIR).catch(fallBackOn(isSystemError, []));
+  return names.filter((name) => name.startsWith(LINK_PREFIX));
+}
+
 function resolveLink(path: string): Promise<string | null> {
-  return realpath(path).catch(() => null);
+  return realpath(path).catch(fallBackOn(isSystemError, null));
 }
 
 /**

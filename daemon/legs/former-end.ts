@@ -7,10 +7,12 @@
  * because the data of a mirror can contain the superblock of another mirror. A superblock records the size of its
  * device, so a block that is found at the wrong place is rejected.
  */
+import { fallBackOn } from '../../core/base/expected-errors.ts';
 import { sectorsFloor } from '../../core/base/units.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import { MAX_QUERY_SECTORS } from '../../core/block/extent.ts';
 import { isHole } from './holes.ts';
+import { isControlError } from '../../core/control/error.ts';
 import { SUPERBLOCK_SECTORS, UNIT_SECTORS } from '../../core/mirror/format/layout.ts';
 import type { LegMetadata } from '../../core/mirror/format/superblock.ts';
 import { isZero } from '../../core/mirror/background/compare-bytes.ts';
@@ -57,7 +59,7 @@ export async function findAtFormerEnds(
 export async function searchMetadataEnd(view: BlockDevice): Promise<number> {
   const device = getWholeDevice(view);
   // Search even if a label lists a size, because that label may be part of the data of a plain leg.
-  const end = await findEndOfData(device).catch(() => 0);
+  const end = await findEndOfData(device).catch(fallBackOn(isControlError, 0));
   if (end === 0) return findMetadataEnd(device);
   // A superblock can end with a block of zeros, and the former size need not have been a multiple of 4 KiB.
   const sizes = Array.from({ length: SUPERBLOCK_SECTORS }, (_, extra) => end + extra);

@@ -7,6 +7,7 @@
  * device with a grown leg therefore requires `--force`, and creating a device also searches the
  * recorded positions for existing metadata.
  */
+import { fallBackOn, isOperationalError } from '../../core/base/expected-errors.ts';
 import { sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
@@ -156,6 +157,6 @@ function getKnownSectors({ devices }: OpenLegs, path: string): number {
 async function queryLegSectors({ devices }: OpenLegs, path: string): Promise<number> {
   const device = devices.get(path);
   if (device === undefined) return 0;
-  const query = device.readCurrentSectors().catch(() => 0);
+  const query = device.readCurrentSectors().catch(fallBackOn(isOperationalError, 0));
   return withTimeout(query, SIZE_QUERY_TIMEOUT_MS, 0);
 }

@@ -9,6 +9,7 @@ import { fstat as fstatCallback, statSync, type BigIntStats } from 'node:fs';
 import { stat } from 'node:fs/promises';
 import { promisify } from 'node:util';
 import { formatDeviceNumber } from '../../core/base/device-number.ts';
+import { fallBackOn, isSystemError } from '../../core/base/expected-errors.ts';
 import { RemoteLeg } from '../nbd/remote/leg.ts';
 import type { LegDevice } from './open-leg.ts';
 import { tryReadFile } from '../host/os/try-read.ts';
@@ -17,7 +18,7 @@ const fstat = promisify(fstatCallback);
 
 /** Returns the identity of the file or block device at `path` without opening it, or null if stat fails. */
 export async function readPathIdentity(path: string): Promise<string | null> {
-  const stats = await stat(path, { bigint: true }).catch(() => null);
+  const stats = await stat(path, { bigint: true }).catch(fallBackOn(isSystemError, null));
   if (stats === null) return null;
   return stats.isBlockDevice() ? identifyDisk(stats) : identifyFile(stats);
 }

@@ -7,9 +7,10 @@
  */
 import { assert } from '../../core/base/assert.ts';
 import { errnoName } from '../../core/base/errno.ts';
+import { fallBackOn } from '../../core/base/expected-errors.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import { runTaskNow, type Task } from '../../core/block/task.ts';
-import { ControlError } from '../../core/control/error.ts';
+import { ControlError, isControlError } from '../../core/control/error.ts';
 import { unknownFormatError } from '../../core/control/formats.ts';
 import { DmIoClient } from '../../core/dm-io/client.ts';
 import type { AssemblyPlan } from '../../core/mirror/assemble/select-superblock.ts';
@@ -88,7 +89,9 @@ export async function findMetadataEnd(
   for (const sectors of former.length === 0 ? [] : [current, ...former]) {
     const { a, b } = locateSuperblocks(sectors - getOffsetSectors(device));
     for (const sector of b < 0 ? [] : [a, b]) {
-      const block = await readRange(device, sector, sector + 1).catch(() => null);
+      const block = await readRange(device, sector, sector + 1).catch(
+        fallBackOn(isControlError, null),
+      );
       if (block !== null && isSuperblockFor(block, sectors)) return sectors;
     }
   }

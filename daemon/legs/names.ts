@@ -5,6 +5,7 @@
  */
 import { readlink, realpath } from 'node:fs/promises';
 import { basename, dirname, isAbsolute, join, resolve } from 'node:path';
+import { fallBackOn, isSystemError } from '../../core/base/expected-errors.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
 import { isUuid } from '../../core/mirror/format/bytes.ts';
@@ -52,9 +53,9 @@ async function findUniqueMatch(
 
 /** Resolves symbolic links like realpath(3), but also works if the final target does not exist. */
 async function resolveSymlinks(path: string, linksLeft = MAX_LINKS): Promise<string> {
-  const dir = await realpath(dirname(path)).catch(() => dirname(path));
+  const dir = await realpath(dirname(path)).catch(fallBackOn(isSystemError, dirname(path)));
   const resolved = join(dir, basename(path));
-  const target = await readlink(resolved).catch(() => null);
+  const target = await readlink(resolved).catch(fallBackOn(isSystemError, null));
   if (target === null || linksLeft === 0) return resolved;
   return resolveSymlinks(resolve(dir, target), linksLeft - 1);
 }

@@ -8,6 +8,7 @@
  * leg is to give up the claim, so that ordinary clients can write to the export again.
  */
 import { lstat } from 'node:fs/promises';
+import { fallBackOn, ignore, isOperationalError } from '../../core/base/expected-errors.ts';
 import { sectorsToBytes } from '../../core/base/units.ts';
 import type { Clock, Log } from '../../core/base/ports.ts';
 import { assert } from '../../core/base/assert.ts';
@@ -593,7 +594,7 @@ export class OpenLegs {
     if (verdict === 'fatal') throw openErrorToControlError(await addOpenHint(path, error, purpose));
     const suspicion = verdict === 'suspect' ? error : undefined;
     this.getLeg(path).missing = { reason: error.message, suspicion, owner: this.getOwner(path) };
-    const closed = this.closeDevice(path).catch(() => undefined);
+    const closed = this.closeDevice(path).catch(ignore(isOperationalError));
     // A hung leg stays locked until its abandoned requests have completed.
     if (this.timeouts.findError(path) === undefined) await closed;
   }
@@ -611,7 +612,7 @@ export class OpenLegs {
     const device = await this.timeouts.run(path, open, { discard: (late) => late.abandon() });
     this.register(path, device);
     // The key is empty if it cannot be read, because fstat can fail on a dead filesystem.
-    leg.key = await readPersistentKey(device).catch(() => '');
+    leg.key = await readPersistentKey(device).catch(fallBackOn(isOperationalError, ''));
     if (overrides.writer?.intent === 'claim' && this.getOwner(path) !== undefined)
       leg.claim ??= 'held';
     // Another process may have created the file first, so it is new only if it has no blocks.

@@ -6,6 +6,7 @@
  */
 import { assert } from '../../core/base/assert.ts';
 import { ERRNO } from '../../core/base/errno.ts';
+import { isOperationalError } from '../../core/base/expected-errors.ts';
 import { sectorsToBytes } from '../../core/base/units.ts';
 import { Bio } from '../../core/block/bio.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
@@ -103,9 +104,9 @@ export class ProxyBlockDevice implements BlockDevice {
       const result = await this.send({ op, flags, sector, sectors, bytes });
       if (result.errno === 0 && result.bytes !== null) scatter(result.bytes, bio);
       return result.errno;
-    } catch {
-      // Fail the bio with ENXIO if the command cannot be sent, which happens when the device's
-      // thread has exited.
+    } catch (error) {
+      if (!isOperationalError(error)) throw error;
+      // The request could not be carried out, for example because the leg has timed out or is closed.
       return ERRNO.ENXIO;
     }
   }

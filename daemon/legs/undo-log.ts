@@ -3,7 +3,9 @@
  * metadata of a new device, so that the old content can be restored if the command fails at a later
  * step.
  */
+import { AssertionError } from '../../core/base/assert.ts';
 import { ERRNO } from '../../core/base/errno.ts';
+import { ignore } from '../../core/base/expected-errors.ts';
 import { REQ_OP } from '../../core/block/op.ts';
 import { sectorsToBytes, sectorsCeil } from '../../core/base/units.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
@@ -63,13 +65,12 @@ export class SectorUndoLog {
    */
   async restore(): Promise<void> {
     const devices = new Set(this.extents.map(({ device }) => device));
-    // A remote leg rejects requests once an I/O thread has taken it over.
-    const attempt = async (...args: Parameters<typeof submitOneRequest>) =>
-      submitOneRequest(...args);
+    // A remote leg fails an assertion once an I/O thread has taken it over.
+    const attempt = (...args: Parameters<typeof submitOneRequest>) =>
+      submitOneRequest(...args).catch(ignore((error) => error instanceof AssertionError));
     for (const { device, sector, bytes } of this.extents.reverse())
-      await attempt(device, REQ_OP.WRITE, sector, bytes).catch(() => undefined);
-    for (const device of devices)
-      await attempt(device, REQ_OP.FLUSH, 0, null).catch(() => undefined);
+      await attempt(device, REQ_OP.WRITE, sector, bytes);
+    for (const device of devices) await attempt(device, REQ_OP.FLUSH, 0, null);
     this.extents.length = 0;
   }
 }

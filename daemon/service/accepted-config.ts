@@ -11,6 +11,7 @@ import { getAttachStatePath } from '../nbd/attach/attach-state.ts';
 import { writeVolatileJson } from '../host/os/state-reader.ts';
 import { tryReadFile } from '../host/os/try-read.ts';
 import { recordCredentials, substituteCredentials } from '../nbd/tls/credentials.ts';
+import { isSystemError, isOperationalError } from '../../core/base/expected-errors.ts';
 import { parseJson } from '../../core/control/reply.ts';
 
 /** The fallback configuration in the runtime directory. */
@@ -47,8 +48,9 @@ export class AcceptedConfig {
   save(text: string, loadCredentials: () => void): void {
     try {
       this.credentials = recordCredentials(loadCredentials);
-    } catch {
+    } catch (error) {
       // The daemon has logged the error, and has kept its previous credentials too.
+      if (!isOperationalError(error)) throw error;
     }
     const content = [text, Object.fromEntries(this.credentials)];
     this.tryWrite((dir) => writeVolatileJson(join(dir, CONFIG_FILE), content));
@@ -63,8 +65,9 @@ export class AcceptedConfig {
   private tryWrite(write: (dir: string) => void): void {
     try {
       if (this.runtimeDir !== undefined) write(this.runtimeDir);
-    } catch {
+    } catch (error) {
       // The daemon works without the fallback.
+      if (!isSystemError(error)) throw error;
     }
   }
 }

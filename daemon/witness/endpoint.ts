@@ -9,6 +9,7 @@ import { createSecureContext, rootCertificates, type SecureContext } from 'node:
 import { gunzipSync } from 'node:zlib';
 import * as z from 'zod';
 
+import { ignore, isOperationalError } from '../../core/base/expected-errors.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { parseJson } from '../../core/control/reply.ts';
 import { describeError, getErrorCode } from '../host/os/system-error.ts';
@@ -155,10 +156,7 @@ const lookupCached: LookupFunction = (name, options, callback) => {
     lookups.get(name) ?? lookup(name, { all: true }).finally(() => lookups.delete(name));
   if (!lookups.has(name)) {
     lookups.set(name, fresh);
-    fresh.then(
-      (addresses) => knownAddresses.set(name, addresses),
-      () => undefined,
-    );
+    fresh.then((addresses) => knownAddresses.set(name, addresses), ignore(isOperationalError));
   }
   Promise.resolve(knownAddresses.get(name) ?? fresh).then(
     (addresses) => {
@@ -203,8 +201,8 @@ function readCertificates(file: string): string {
   const text = readCredentialFile(file);
   try {
     new X509Certificate(text);
-  } catch {
-    throw new Error(`${file}: does not contain a valid certificate`);
+  } catch (cause) {
+    throw new Error(`${file}: does not contain a valid certificate`, { cause });
   }
   return text;
 }
@@ -212,7 +210,8 @@ function readCertificates(file: string): string {
 function isKeyOf(cert: string, key: string): boolean {
   try {
     return new X509Certificate(cert).checkPrivateKey(createPrivateKey(key));
-  } catch {
+  } catch (error) {
+    if (!isOperationalError(error)) throw error;
     return false;
   }
 }

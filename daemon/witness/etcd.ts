@@ -112,7 +112,7 @@ class EtcdClient {
       this.nextRun = null;
       return this.requestRun();
     });
-    this.lastRun = this.nextRun.catch(() => undefined);
+    this.lastRun = Promise.allSettled([this.nextRun]);
     return this.nextRun;
   }
 

@@ -4,7 +4,8 @@
  * When the link fails, both hosts ask the witness, and the first one wins. The delays below let that be
  * the host with the writer, because a guest on the other host cannot continue.
  */
-import { ControlError } from '../../core/control/error.ts';
+import { ignore } from '../../core/base/expected-errors.ts';
+import { ControlError, isControlError } from '../../core/control/error.ts';
 import { findPeerHost, listPeerHosts } from '../../core/control/leg-name.ts';
 import type { Mirror } from '../../core/failover/protocol.ts';
 import {
@@ -171,7 +172,7 @@ export class VolumeWatch {
       await this.witness.checkVote(device.currentLegs.writer.number);
       // This only saves the wait for the leg timeout.
       for (const { leg } of lost)
-        await device.runner.call('report-host-lost', { leg }).catch(() => undefined);
+        await device.runner.call('report-host-lost', { leg }).catch(ignore(isControlError));
       await this.witness.continueWithoutLegs();
     }
     const mirror = await this.witness.agree().catch((error: unknown) => {

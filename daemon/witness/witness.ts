@@ -5,6 +5,7 @@
 import { setMaxListeners } from 'node:events';
 import { isDeepStrictEqual } from 'node:util';
 
+import { fallBackOn, ignore, isOperationalError } from '../../core/base/expected-errors.ts';
 import { advise } from '../../core/control/device-text.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { findPeerHost } from '../../core/control/leg-name.ts';
@@ -169,7 +170,7 @@ export class Witness {
     const watch = this.updateWatch(name);
     if (watch === undefined) return;
     if (this.members.length === 0) await this.connect();
-    const record = await watch.witness.peek().catch(() => null);
+    const record = await watch.witness.peek().catch(fallBackOn(isOperationalError, null));
     if (record?.inSync.every((leg) => findPeerHost(leg) === lostHost) !== true) return;
     throw new ControlError(
       'would-lose-data',
@@ -235,7 +236,7 @@ export class Witness {
       void known
         .drain()
         .then(() => known.witness.withdraw({ deletes: true }))
-        .catch(() => undefined);
+        .catch(ignore(isOperationalError));
       return undefined;
     }
     const device = manager.devices.findRunning(name);

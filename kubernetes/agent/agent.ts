@@ -23,7 +23,7 @@ import { createNodeService } from './service.ts';
 import { sweepStrayFiles } from './stray-files.ts';
 import { LocalVolume, toLaneKey } from './volume.ts';
 import type { AgentContext, AgentOptions, Devices } from './volume.ts';
-import { getErrorMessage } from '../../core/control/error.ts';
+import { getErrorMessage, isControlError } from '../../core/control/error.ts';
 
 /** The interval at which the agent renews its Lease, and looks for changes that have no event. */
 const IDLE_MS = 5000;
@@ -99,7 +99,8 @@ export class Agent {
       try {
         const args = after === undefined ? {} : { after, waitMs: EVENT_WAIT_MS };
         after = (await daemon.call('events', args)).lastSeq;
-      } catch {
+      } catch (error) {
+        if (!isControlError(error)) throw error;
         after = undefined;
         await sleep(DAEMON_RETRY_MS);
       }

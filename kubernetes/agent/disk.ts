@@ -15,6 +15,7 @@ import { mkdir, readdir, readFile, stat, statfs, writeFile } from 'node:fs/promi
 import { join } from 'node:path';
 import { isDeepStrictEqual } from 'node:util';
 
+import { ignore, isSystemError } from '../../core/base/expected-errors.ts';
 import { getErrorMessage } from '../../core/control/error.ts';
 import { writeFileAtomic } from '../../daemon/state/atomic-file.ts';
 import { GROUP, type DmiodNode, type Volume } from '../api/resources.ts';
@@ -231,7 +232,7 @@ export class Disk {
     const freeBytes = bavail * bsize;
     let usableBytes = freeBytes - RESERVE * capacityBytes;
     for (const { name, sizeBytes } of legs) {
-      const file = await stat(join(getLegDir(options), name)).catch(() => undefined);
+      const file = await stat(join(getLegDir(options), name)).catch(ignore(isSystemError));
       usableBytes += Math.min(sizeBytes, (file?.blocks ?? 0) * 512);
     }
     const changes = [freeBytes - this.space.freeBytes, usableBytes - this.space.usableBytes];

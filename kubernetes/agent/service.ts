@@ -20,6 +20,7 @@ import { log } from '../runtime.ts';
 import { findDeviceMount, findMount, formatIfBlank, growFilesystem, run, unmount } from './host.ts';
 import { checkExt4, hasFilesystemFailed, hasSignature, readDeviceBytes } from './host.ts';
 import { LocalVolume, toLaneKey, type AgentContext } from './volume.ts';
+import { ignore, isOperationalError } from '../../core/base/expected-errors.ts';
 import { getErrorMessage } from '../../core/control/error.ts';
 import { listMounts, type Mount } from '../../daemon/host/os/mounts.ts';
 
@@ -116,7 +117,7 @@ async function stage(
       await checkAndMount(name, device, path, mount);
     } catch (error) {
       // The kubelet may never unstage a volume that it could not stage.
-      await attacher.detach(name).catch(() => undefined);
+      await attacher.detach(name).catch(ignore(isOperationalError));
       throw error;
     }
   }
@@ -200,7 +201,7 @@ function describeCondition({ api, options }: AgentContext, name: string): object
 
 async function unpublish(path: string): Promise<void> {
   await unmount(path);
-  const stats = await stat(path).catch(() => undefined);
+  const stats = await stat(path).catch(ignore(['ENOENT']));
   await (stats?.isDirectory() === true ? rmdir(path) : rm(path, { force: true }));
 }
 

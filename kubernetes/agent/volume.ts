@@ -4,6 +4,7 @@
  * The work is divided into lanes that never wait for each other. An unmount, a resize or a snapshot
  * can hang on a suspended mirror, and only the `record` and `role` lanes can end that suspension.
  */
+import { ignore, isOperationalError } from '../../core/base/expected-errors.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { mkdir } from 'node:fs/promises';
 import { dirname, join } from 'node:path';
@@ -563,7 +564,7 @@ export class LocalVolume implements protocol.Ports {
       await run(options.dmio, ...args);
     } finally {
       // The daemon would otherwise report the replication as failed or overdue.
-      await run(options.dmio, ...args, '--forget').catch(() => undefined);
+      await run(options.dmio, ...args, '--forget').catch(ignore(isOperationalError));
     }
     return snapshot.formatted;
   }

@@ -17,9 +17,11 @@ import {
   writeFileSync,
 } from 'node:fs';
 import { basename, join, resolve } from 'node:path';
+import { fallBackOn } from '../../../core/base/expected-errors.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { describeError } from '../../../daemon/host/os/system-error.ts';
+import { tryRealpath } from '../../../daemon/host/os/try-read.ts';
 import { mountFilesystem } from './filesystem.ts';
 import { hasDeviceMapper, listMountPoints, Overlay, OVERLAYS_DIRECTORY } from './overlay.ts';
 import { run } from './programs.ts';
@@ -126,11 +128,9 @@ function findMountPoints(record: string, value: string): string[] {
 
 async function createOnSnapshot(overlay: Overlay, snapshot: SnapshotSource): Promise<void> {
   writeFileSync(join(overlay.directory, SNAPSHOT_FILE), snapshot.exportName);
-  const orNull = (error: unknown): null => {
-    if (error instanceof ControlError && error.code === 'unsupported') return null;
-    throw error;
-  };
-  const attached = hasDeviceMapper() ? await snapshot.attach().catch(orNull) : null;
+  const attached = hasDeviceMapper()
+    ? await snapshot.attach().catch(fallBackOn(['unsupported'], null))
+    : null;
   if (attached === null) {
     if (snapshot.uri === null)
       throw new ControlError(
@@ -177,11 +177,7 @@ function mountVolumes(overlay: Overlay, mountPoint: string): MountReport {
 
 /** Resolves symbolic links, unless the directory is gone or its filesystem returns errors. */
 function findMountPoint(directory: string): string {
-  try {
-    return realpathSync(directory);
-  } catch {
-    return resolve(directory);
-  }
+  return tryRealpath(resolve(directory));
 }
 
 function readRecord(directory: string, name: string): string | null {

@@ -4,6 +4,7 @@
  */
 import { readdirSync, readFileSync, realpathSync, statSync } from 'node:fs';
 import { join } from 'node:path';
+import { isSystemError } from '../../../core/base/expected-errors.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import {
   locateSuperblocks,
@@ -152,7 +153,8 @@ function listBlockDevices(attached: readonly string[]): readonly string[] {
     try {
       const isEmpty = Number(readFileSync(join(dir, 'size'), 'utf8')) === 0;
       return !isEmpty && readdirSync(join(dir, 'holders')).length === 0;
-    } catch {
+    } catch (error) {
+      if (!isSystemError(error)) throw error;
       // The device has just been removed.
       return false;
     }

@@ -8,11 +8,17 @@
  * failure leaves every finished image intact.
  */
 
+import {
+  fallBackOn,
+  ignore,
+  isSystemError,
+  isOperationalError,
+} from '../../../core/base/expected-errors.ts';
 import { hasRetention, selectExpired, type RetentionPolicy } from '../../../core/base/retention.ts';
 import type { CheckpointIdentity } from '../../../core/base/snapshots.ts';
 import { formatBytes } from '../../../core/base/units.ts';
 import { adviseOnFullStore, formatAdvice } from '../../../core/control/device-text.ts';
-import { ControlError } from '../../../core/control/error.ts';
+import { ControlError, isControlError } from '../../../core/control/error.ts';
 import type { CommandArgs, CommandName, CommandResults } from '../../../core/control/commands.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { CheckpointInfo } from '../../../core/control/snapshots.ts';
@@ -74,11 +80,13 @@ export async function backUp(daemon: Daemon, request: BackupRequest): Promise<Ba
   } catch (error) {
     const isFull = isOutOfSpace(error);
     // Other programs need the space more than the next run needs the progress.
-    if (isFull) await directory?.removeWork().catch(() => undefined);
+    if (isFull) await directory?.removeWork().catch(ignore(isSystemError));
     const remedy = isFull
       ? adviseOnSpace(
           request.directory,
-          (await directory?.listImages(() => undefined).catch(() => [])) ?? [],
+          (await directory
+            ?.listImages(() => undefined)
+            .catch(fallBackOn(isOperationalError, []))) ?? [],
         )
       : 'Check that the directory is mounted and writable, and then repeat the command';
     const prefix = `cannot back up ${name} to ${request.directory}: ${describeError(error)}`;
@@ -142,7 +150,7 @@ class Backup {
       request.onWarning(
         `the disk is full, so the expired images were removed first: ${pruned.join(', ')}`,
       );
-      await this.removeBookmarks(previousIds).catch(() => undefined);
+      await this.removeBookmarks(previousIds).catch(ignore(isOperationalError));
       const { report, damage } = await this.run();
       return { report: { ...report, removed: [...pruned, ...report.removed] }, damage };
     }
@@ -173,7 +181,7 @@ class Backup {
       // If this fails, the daemon removes the snapshot when the control connection closes.
       const removal = { name, snapshot: snapshot.id, force: true, onlySnapshot: true };
       if (request.snapshot === null)
-        await daemon.call('snapshot-remove', removal).catch(() => undefined);
+        await daemon.call('snapshot-remove', removal).catch(ignore(isControlError));
     }
     // An image may have been held or written while the backup was running.
     this.images = await this.directory.listImages(() => undefined);
@@ -181,7 +189,9 @@ class Backup {
     await this.removeBookmarks(previousIds).catch((error: unknown) =>
       request.onWarning(`cannot delete the bookmarks of older backups: ${describeError(error)}`),
     );
-    const forecast = isFirst ? await this.forecast().catch(() => null) : null;
+    const forecast = isFirst
+      ? await this.forecast().catch(fallBackOn(isOperationalError, null))
+      : null;
     const durationMs = Math.round(performance.now() - this.startMs);
     const { addedStoreBytes, damage } = this;
     return { report: { ...report, addedStoreBytes, removed, durationMs, forecast }, damage };
@@ -465,7 +475,7 @@ class Backup {
   }
 
   private async findCheckpoint(ref: string): Promise<CheckpointInfo | undefined> {
-    const checkpoints = await this.listCheckpoints().catch(() => []);
+    const checkpoints = await this.listCheckpoints().catch(fallBackOn(isControlError, []));
     return checkpoints.findLast(({ id, name }) => id === ref || name === ref);
   }
 }

@@ -5,11 +5,12 @@
 
 import { basename, dirname } from 'node:path';
 import { escapeControlChars } from '../../../core/base/control-chars.ts';
+import { ignore } from '../../../core/base/expected-errors.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { isUnsupported } from '../../../core/control/formats.ts';
 import type { BackupInfo } from '../../../core/control/transfers.ts';
 import { describeError } from '../../../daemon/host/os/system-error.ts';
-import { DirectoryHandle, ignore, resolveLinks } from './directory-handle.ts';
+import { DirectoryHandle, resolveLinks } from './directory-handle.ts';
 import {
   CHECKSUMS_SUFFIX,
   getChecksumFileBytes,
@@ -84,7 +85,7 @@ export async function setHold(pathOrLink: string, isHeld: boolean): Promise<Back
   return withDirectory(dirname(path), async (directory) => {
     await describeImage(directory, name);
     if (!isHeld) await directory.remove(name + HOLD_SUFFIX);
-    else await (await directory.createFile(name + HOLD_SUFFIX).catch(ignore('EEXIST')))?.close();
+    else await (await directory.createFile(name + HOLD_SUFFIX).catch(ignore(['EEXIST'])))?.close();
     await directory.sync();
     // This fails if a running backup has removed the image meanwhile.
     return toBackupInfo(await describeImage(directory, name));

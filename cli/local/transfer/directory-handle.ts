@@ -10,10 +10,10 @@
 import { constants, type Stats } from 'node:fs';
 import { lstat, mkdir, open, readdir, rename, unlink, type FileHandle } from 'node:fs/promises';
 import { basename, dirname, join } from 'node:path';
+import { fallBackOn, ignore } from '../../../core/base/expected-errors.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { OpenError } from '../../../daemon/host/files/open-error.ts';
 import { resolveTrustedPath, verifyOpenedPath } from '../../../daemon/host/files/trusted-path.ts';
-import { getErrorCode } from '../../../daemon/host/os/system-error.ts';
 
 const { O_CREAT, O_DIRECTORY, O_EXCL, O_NOFOLLOW, O_RDONLY, O_RDWR } = constants;
 /** From fcntl.h. Such a descriptor names a file without opening it. */
@@ -43,11 +43,11 @@ export class DirectoryHandle {
 
   /** Opens the directory, after durably creating it and its parents if necessary. */
   static async create(path: string): Promise<DirectoryHandle> {
-    const existing = await DirectoryHandle.open(path).catch(ignore('ENOENT'));
+    const existing = await DirectoryHandle.open(path).catch(fallBackOn(['ENOENT'], null));
     if (existing !== null) return existing;
     const parent = await DirectoryHandle.create(dirname(path));
     try {
-      await mkdir(parent.locate(basename(path)), 0o700).catch(ignore('EEXIST'));
+      await mkdir(parent.locate(basename(path)), 0o700).catch(ignore(['EEXIST']));
       await parent.sync();
     } finally {
       await parent.close();
@@ -74,7 +74,7 @@ export class DirectoryHandle {
   }
 
   stat(name: string): Promise<Stats | null> {
-    return lstat(this.locate(name)).catch(ignore('ENOENT'));
+    return lstat(this.locate(name)).catch(fallBackOn(['ENOENT'], null));
   }
 
   /** Opens an existing regular file. The type is checked first, because a FIFO would block. */
@@ -121,12 +121,12 @@ export class DirectoryHandle {
   }
 
   async remove(name: string): Promise<void> {
-    await unlink(this.locate(name)).catch(ignore('ENOENT'));
+    await unlink(this.locate(name)).catch(ignore(['ENOENT']));
   }
 
   /** Makes the entries durable. On a filesystem that rejects the call, the server does that. */
   async sync(): Promise<void> {
-    await this.handle.sync().catch(ignore(...NO_DIRECTORY_SYNC));
+    await this.handle.sync().catch(ignore(NO_DIRECTORY_SYNC));
   }
 
   close(): Promise<void> {
@@ -145,14 +145,6 @@ export async function resolveLinks(path: string): Promise<string> {
   });
   if (resolved !== undefined) return resolved;
   throw new ControlError('io', `${path} leads through /proc. Specify its real path instead`);
-}
-
-/** Returns a rejection handler that turns the errors with these codes into null. */
-export function ignore(...codes: readonly string[]): (error: unknown) => null {
-  return (error) => {
-    if (codes.includes(getErrorCode(error) ?? '')) return null;
-    throw error;
-  };
 }
 
 function toControlError(error: unknown): unknown {

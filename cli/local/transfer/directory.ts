@@ -13,6 +13,11 @@ import { constants } from 'node:fs';
 import { readFile, statfs, type FileHandle } from 'node:fs/promises';
 import * as z from 'zod';
 import { ERRNO } from '../../../core/base/errno.ts';
+import {
+  fallBackOn,
+  isSystemError,
+  isOperationalError,
+} from '../../../core/base/expected-errors.ts';
 import { formatBytes } from '../../../core/base/units.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { checkFormat } from '../../../core/control/formats.ts';
@@ -26,7 +31,7 @@ import {
 import { findMountPoint, parseMounts } from '../../../daemon/host/os/mounts.ts';
 import { systemCalls, LOCK } from '../../../daemon/host/os/syscalls.ts';
 import { listImages, type ListedImage } from './catalog.ts';
-import { DirectoryHandle, resolveLinks, ignore } from './directory-handle.ts';
+import { DirectoryHandle, resolveLinks } from './directory-handle.ts';
 import { estimateGrowth } from './estimate.ts';
 import { CHECKSUMS_SUFFIX, ImageFiles, MANIFEST_SUFFIX, type BackupImage } from './image.ts';
 import { ownerSchema, type Manifest, type Owner } from './manifest.ts';
@@ -101,7 +106,9 @@ export class BackupDirectory {
   }
 
   async readWork() {
-    const value = parseJson(await this.files.readText(WORK_STATE).catch(() => ''));
+    const value = parseJson(
+      await this.files.readText(WORK_STATE).catch(fallBackOn(isOperationalError, '')),
+    );
     checkFormat(WORK_STATE, value);
     return workSchema.safeParse(value).data ?? null;
   }
@@ -116,7 +123,8 @@ export class BackupDirectory {
         ((await files.getSize()) ?? -1) >= (state.ranges.at(-1)?.endBytes ?? 0) &&
         // A program may have opened the expired image between the check in `recycle` and the rename.
         (digest === undefined ||
-          (!files.isOpenElsewhere() && digest === (await files.digestChecksums().catch(() => ''))));
+          (!files.isOpenElsewhere() &&
+            digest === (await files.digestChecksums().catch(fallBackOn(isOperationalError, '')))));
       if (isIntact) return new WorkImage(this, files, owner, state);
       await files.close();
     }
@@ -251,11 +259,12 @@ export class BackupDirectory {
     const { uid } = await this.withProbe((probe) => probe.stat());
     const openFile = async (suffix: string): Promise<FileHandle> => {
       const file = await this.files.openFile(name + suffix, constants.O_RDWR);
-      if (await this.isOwnFile(name + suffix, file, uid).catch(() => false)) return file;
+      if (await this.isOwnFile(name + suffix, file, uid).catch(fallBackOn(isSystemError, false)))
+        return file;
       await file.close();
       throw new Error(`${name}${suffix} is shared`);
     };
-    return ImageFiles.open(openFile, this.claimSpace).catch(() => null);
+    return ImageFiles.open(openFile, this.claimSpace).catch(fallBackOn(isOperationalError, null));
   }
 
   /**
@@ -353,7 +362,7 @@ interface Lock {
  */
 async function lockDirectory(directory: DirectoryHandle): Promise<Lock> {
   const file =
-    (await directory.createFile(LOCK_FILE).catch(ignore('EEXIST'))) ??
+    (await directory.createFile(LOCK_FILE).catch(fallBackOn(['EEXIST'], null))) ??
     (await directory.openFile(LOCK_FILE, constants.O_RDWR));
   const errno = systemCalls().flock(file.fd, LOCK.EX | LOCK.NB);
   if (errno === ERRNO.OK) return file;

@@ -8,6 +8,7 @@ import { existsSync, realpathSync, writeSync, type Stats } from 'node:fs';
 import type { FileHandle } from 'node:fs/promises';
 import { basename, dirname } from 'node:path';
 import { ERRNO, errnoName } from '../../../core/base/errno.ts';
+import { fallBackOn, ignore, isOperationalError } from '../../../core/base/expected-errors.ts';
 import { allocateHashableMemory, computeBlockChecksum } from '../../../core/base/nh.ts';
 import type { CheckpointIdentity } from '../../../core/base/snapshots.ts';
 import { ControlError } from '../../../core/control/error.ts';
@@ -19,7 +20,7 @@ import { CHECKSUM } from '../../../core/mirror/checksums/block-checksum.ts';
 import { seekData } from '../../../daemon/host/os/seek-data.ts';
 import { FALLOC_FL, SEEK, systemCalls } from '../../../daemon/host/os/syscalls.ts';
 import { describeError, getErrorCode } from '../../../daemon/host/os/system-error.ts';
-import { DirectoryHandle, ignore, resolveLinks } from './directory-handle.ts';
+import { DirectoryHandle, resolveLinks } from './directory-handle.ts';
 import { parseManifest, type Manifest } from './manifest.ts';
 import { BLOCK_BYTES, WINDOW_BYTES, type TransferSource } from './plan.ts';
 import { addRange, alignRanges, getEnd, intersect, splitRange, toRange, unite } from './ranges.ts';
@@ -166,7 +167,7 @@ export class ImageFiles {
    */
   async seal(): Promise<Pick<Manifest, 'mtimeMs' | 'checksumsDigest'>> {
     const time = new Date((await this.data.stat()).mtimeMs - 3 * TIMESTAMP_MS);
-    await this.data.utimes(time, time).catch(ignore('EPERM', 'EACCES', 'ENOTSUP', 'ENOSYS'));
+    await this.data.utimes(time, time).catch(ignore(['EPERM', 'EACCES', 'ENOTSUP', 'ENOSYS']));
     await this.data.sync();
     const { mtimeMs } = await this.data.stat();
     return { mtimeMs, checksumsDigest: await this.digestChecksums() };
@@ -344,7 +345,8 @@ export class BackupImage implements TransferSource {
       }
       if (!(await files.hasChecksumsFor(sizeBytes)))
         throw unverifiableError(path, `${path}${CHECKSUMS_SUFFIX} has the wrong size`);
-      if ((await files.digestChecksums().catch(() => '')) !== checksumsDigest)
+      const digest = await files.digestChecksums().catch(fallBackOn(isOperationalError, ''));
+      if (digest !== checksumsDigest)
         throw unverifiableError(path, `${path}${CHECKSUMS_SUFFIX} is corrupt or unreadable`);
       return new BackupImage(path, manifest, files);
     } catch (error) {
@@ -378,7 +380,7 @@ export class BackupImage implements TransferSource {
   /** Reads and returns the corrupt ranges. After a read error, that is the whole range. */
   read(buffer: Uint8Array, offsetBytes: number): Promise<ByteRange[]> {
     const whole = { offsetBytes, lengthBytes: buffer.length };
-    return this.files.read(buffer, offsetBytes).catch(() => [whole]);
+    return this.files.read(buffer, offsetBytes).catch(fallBackOn(isOperationalError, [whole]));
   }
 
   /** Replaces the error of a transfer that has found corruption in this image. */

@@ -2,6 +2,7 @@
 
 import { stat, statfs } from 'node:fs/promises';
 import { dirname, isAbsolute } from 'node:path';
+import { fallBackOn, isSystemError } from '../../../core/base/expected-errors.ts';
 import { formatBytes } from '../../../core/base/units.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { WINDOW_BYTES, type TransferSource } from './plan.ts';
@@ -21,8 +22,7 @@ export async function checkLegSpace(
   source: Pick<TransferSource, 'sizeBytes' | 'listData'>,
   storeBytes: number,
 ): Promise<void> {
-  const examined = await Promise.all(legs.map((leg) => examineLeg(leg).catch(() => null)));
-  const files = examined.filter((file) => file !== null);
+  const files = (await examineLegs(legs)).filter((file) => file !== null);
   if (
     files.every(
       ({ freeBytes }) =>
@@ -51,12 +51,16 @@ export async function checkLegSpace(
 }
 
 export async function areLocalFiles(legs: readonly string[]): Promise<boolean> {
-  return !(await Promise.all(legs.map((leg) => examineLeg(leg).catch(() => null)))).includes(null);
+  return !(await examineLegs(legs)).includes(null);
+}
+
+function examineLegs(legs: readonly string[]) {
+  return Promise.all(legs.map((leg) => examineLeg(leg).catch(fallBackOn(isSystemError, null))));
 }
 
 async function examineLeg(leg: string) {
   if (!isAbsolute(leg)) return null;
-  const existing = await stat(leg).catch(() => null);
+  const existing = await stat(leg).catch(fallBackOn(['ENOENT'], null));
   if (existing?.isFile() === false) return null;
   const path = existing === null ? dirname(leg) : leg;
   const { dev } = await stat(path);

@@ -7,8 +7,9 @@
  */
 
 import { assert } from '../../../core/base/assert.ts';
+import { fallBackOn, ignore, isOperationalError } from '../../../core/base/expected-errors.ts';
 import type { CheckpointIdentity } from '../../../core/base/snapshots.ts';
-import { ControlError } from '../../../core/control/error.ts';
+import { ControlError, isControlError } from '../../../core/control/error.ts';
 import { splitSnapshotName } from '../../../core/control/name.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { ByteRange } from '../../../core/control/snapshots.ts';
@@ -120,7 +121,8 @@ export class NbdSource implements TransferSource {
     if (mayFollow && name !== undefined && uri.address.kind === 'tcp') {
       const openAt = (host: string): Promise<NbdSource> =>
         NbdSource.open(withHost(uri, host), false);
-      return alias === undefined ? openAt(name) : openAt(alias).catch(() => openAt(name));
+      if (alias === undefined) return openAt(name);
+      return (await openAt(alias).catch(ignore(isControlError))) ?? openAt(name);
     }
     throw new ControlError(
       'no-snapshot',
@@ -141,9 +143,11 @@ export class NbdSource implements TransferSource {
       const { address } = uri;
       const others = address.kind === 'tcp' ? hosts.filter((host) => host !== address.host) : [];
       const attempts = others.map((host) => NbdSource.open(withHost(uri, host)));
-      const source = await Promise.any(attempts).catch(() => null);
+      const source = await Promise.any(attempts).catch(fallBackOn(isOperationalError, null));
       for (const attempt of attempts)
-        attempt.then((other) => other === source || other.close()).catch(() => undefined);
+        attempt
+          .then((other) => other === source || other.close())
+          .catch(ignore(isOperationalError));
       if (source === null) throw error;
       return source;
     }
@@ -233,7 +237,9 @@ export class NbdSource implements TransferSource {
     const failures = await Promise.all(blocks.map(tryRead));
     // A snapshot that has been removed or dropped also returns EIO, but cannot be opened again.
     this.lastCheck = this.lastCheck.then(async () => (await NbdClient.connect(this.uri)).close());
-    await this.lastCheck.catch(() => Promise.reject(failure));
+    await this.lastCheck.catch((error: unknown) => {
+      throw isControlError(error) ? failure : error;
+    });
     return unite(
       blocks.filter((_, index) => failures[index] !== null),
       [],
@@ -242,7 +248,7 @@ export class NbdSource implements TransferSource {
 
   private closeBitmap(): void {
     // `listChanges` has reported a failure to connect.
-    this.bitmap?.client.then((client) => client.close()).catch(() => undefined);
+    this.bitmap?.client.then((client) => client.close()).catch(ignore(isOperationalError));
   }
 
   close(): void {

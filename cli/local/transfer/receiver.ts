@@ -3,12 +3,13 @@
  * the steps that make such a transfer atomic, are in daemon/devices/snapshots/incoming.ts.
  */
 
+import { fallBackOn, ignore } from '../../../core/base/expected-errors.ts';
 import { pickRetention, type RetentionPolicy } from '../../../core/base/retention.ts';
 import { INCOMING_NAME, type CheckpointIdentity } from '../../../core/base/snapshots.ts';
 import type { TransferProgress } from '../../../core/base/snapshots.ts';
 import { formatBytes, sectorsCeil, sectorsToBytes } from '../../../core/base/units.ts';
 import { adviseOnFullStore, formatAdvice } from '../../../core/control/device-text.ts';
-import { ControlError } from '../../../core/control/error.ts';
+import { ControlError, isControlError } from '../../../core/control/error.ts';
 import type { CommandArgs, CommandName, CommandResults } from '../../../core/control/commands.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type {
@@ -72,7 +73,7 @@ export class Receiver {
     } finally {
       receiver.client?.close();
       // The daemon also ends the reservation when the control connection is lost.
-      await control.call('incoming-close', { name }).catch(() => undefined);
+      await control.call('incoming-close', { name }).catch(ignore(isControlError));
     }
   }
 
@@ -136,7 +137,11 @@ export class Receiver {
           for (const { offsetBytes, lengthBytes } of splitRange(extent, READ_BYTES)) {
             // Unreadable data is data that the user may still want to rescue.
             const reading = client.read(buffer.subarray(0, lengthBytes), offsetBytes);
-            if (!(await reading.then(() => buffer.equals(zeros)).catch(() => false))) return false;
+            const isZero = reading.then(
+              () => buffer.equals(zeros),
+              fallBackOn(isControlError, false),
+            );
+            if (!(await isZero)) return false;
           }
         }
       }
@@ -295,10 +300,9 @@ export function toReadable(client: NbdClient): Pick<TransferTarget, 'listData' |
     listData: (ranges) => client.listData(ranges),
     // Unreadable blocks are rewritten. If the connection is at fault, that write reports it.
     read: (buffer, offsetBytes) =>
-      client.read(buffer, offsetBytes).then(
-        () => [],
-        () => [{ offsetBytes, lengthBytes: buffer.length }],
-      ),
+      client
+        .read(buffer, offsetBytes)
+        .then(() => [], fallBackOn(isControlError, [{ offsetBytes, lengthBytes: buffer.length }])),
   };
 }
 

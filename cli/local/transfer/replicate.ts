@@ -16,10 +16,11 @@
  */
 
 import { randomUUID } from 'node:crypto';
+import { fallBackOn } from '../../../core/base/expected-errors.ts';
 import type { RetentionPolicy } from '../../../core/base/retention.ts';
 import type { CheckpointIdentity } from '../../../core/base/snapshots.ts';
 import { formatBytes } from '../../../core/base/units.ts';
-import { ControlError } from '../../../core/control/error.ts';
+import { ControlError, isControlError } from '../../../core/control/error.ts';
 import { splitSnapshotName } from '../../../core/control/name.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { ByteRange, CheckpointInfo } from '../../../core/control/snapshots.ts';
@@ -113,10 +114,12 @@ export async function replicate(
     }),
   );
   // The writers are counted first, so that one that writes and leaves meanwhile shows in `newerBytes`.
-  const sourceWriters = await snapshot.countWriters().catch(() => null);
+  const sourceWriters = await snapshot.countWriters().catch(fallBackOn(isControlError, null));
   // The source cannot tell if the device holds a later snapshot, which the source has removed.
   const isSame = !outcome.upToDate || outcome.snapshot.id === snapshot.checkpoint.id;
-  const newerBytes = isSame ? await snapshot.countNewerBytes().catch(() => null) : null;
+  const newerBytes = isSame
+    ? await snapshot.countNewerBytes().catch(fallBackOn(isControlError, null))
+    : null;
   const warnings = [
     ...outcome.warnings,
     ...warnIfNewer(outcome, newerBytes),

@@ -9,6 +9,7 @@
  */
 
 import { setTimeout as sleep } from 'node:timers/promises';
+import { ignore, isOperationalError } from '../../../core/base/expected-errors.ts';
 import { allocateHashableMemory } from '../../../core/base/nh.ts';
 import type { UnreadableRanges } from '../../../core/base/snapshots.ts';
 import { ControlError } from '../../../core/control/error.ts';
@@ -178,7 +179,8 @@ class Transfer {
       return this.result;
     }
     // The first error is the one to report, even if the progress cannot be saved either.
-    if (this.doneBytes > 0 && !this.hasFailedSave) await this.saveProgress().catch(() => undefined);
+    if (this.doneBytes > 0 && !this.hasFailedSave)
+      await this.saveProgress().catch(ignore(isOperationalError));
     throw this.failure.error;
   }
 

@@ -2,6 +2,7 @@
  * Creates a device for `dmio create`: opens or creates the legs, adopts the mirror that
  * they belong to (if read-only) or formats a new one (format.ts), and starts the device.
  */
+import { fallBackOn, isOperationalError } from '../../../core/base/expected-errors.ts';
 import { PAGE_SIZE, SECTOR_SIZE } from '../../../core/base/units.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { checkOptions, resolveOptions } from '../../../core/control/options.ts';
@@ -191,7 +192,7 @@ async function keepSourceBlockSize(
   // Content that cannot be probed counts as data.
   const hasData = async (): Promise<boolean> =>
     (request.from ?? request.blockBytes) !== undefined ||
-    (await probeLeg(legs, source).catch(() => null)) !== undefined;
+    (await probeLeg(legs, source).catch(fallBackOn(isOperationalError, null))) !== undefined;
   if (larger.length > 0 && !(await hasData())) return false;
   legs.blockBytes = blockBytes;
   const direct = larger.find((path) => legs.requiresDirect(path));

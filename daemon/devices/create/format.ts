@@ -1,9 +1,10 @@
 // Checks the legs of a new mirror, takes them from any previous user, and writes the new metadata.
 import { randomUUID } from 'node:crypto';
+import { fallBackOn } from '../../../core/base/expected-errors.ts';
 import { sectorsToBytes, sectorsFloor } from '../../../core/base/units.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { stackLimits } from '../../../core/block/limits.ts';
-import { ControlError } from '../../../core/control/error.ts';
+import { ControlError, isControlError } from '../../../core/control/error.ts';
 import { encodeSafetyOptions, mergeOptions } from '../../../core/control/options.ts';
 import {
   LABEL_SECTORS,
@@ -91,7 +92,7 @@ async function startsEmpty({ request, legs }: Creation): Promise<boolean> {
   // Files get neither by default, so they need not be read.
   if (paths.every((path) => getExtendableFile(legs, path) !== undefined)) return false;
   for (const device of legs.getBlockDevices(paths).values())
-    if (await hasData(device).catch(() => true)) return false;
+    if (await hasData(device).catch(fallBackOn(isControlError, true))) return false;
   return true;
 }
 

@@ -7,6 +7,7 @@
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 
+import { fallBackOn } from '../../../core/base/expected-errors.ts';
 import { parsePeerUri } from '../../../core/nbd/uri.ts';
 import { Device } from '../device.ts';
 import type { DeviceManager } from '../manager.ts';
@@ -66,7 +67,7 @@ async function tryDemotion(
       if (state.role === 'serve' && isSuccessor(state)) return state;
       throw new Error(`${host} has not taken over from ${getHostName()}`);
     }),
-  ).catch(() => null);
+  ).catch(fallBackOn((error) => error instanceof AggregateError, null));
   if (server === null || manager.isLocked(name)) return;
   await manager.withNameLock(name, async () => {
     if (!isSuccessor(server)) return;

@@ -8,7 +8,8 @@
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 
-import { ControlError } from '../../../core/control/error.ts';
+import { fallBackOn, ignore } from '../../../core/base/expected-errors.ts';
+import { ControlError, isControlError } from '../../../core/control/error.ts';
 import { listSuccessors } from '../../../core/handover/rules.ts';
 import { parsePeerUri } from '../../../core/nbd/uri.ts';
 import { DeviceQueue } from '../../host/os/device-queue.ts';
@@ -94,9 +95,7 @@ export class Departure {
       const request = { action: 'yield', ...forwarding.sender } as const;
       // The network may be down by now. The operator then needs `dmio failover`.
       const { target } = forwarding;
-      await this.getWatch(target.host)
-        .send(target, request)
-        .catch(() => undefined);
+      await this.getWatch(target.host).send(target, request).catch(ignore(isControlError));
     });
   }
 
@@ -157,7 +156,7 @@ export class Departure {
   private async waitForRemoteLeg({ name, runner }: Device): Promise<string[]> {
     for (;;) {
       // The call fails if the device has stopped.
-      const query = runner.call('get-leg-states', null).catch(() => null);
+      const query = runner.call('get-leg-states', null).catch(fallBackOn(isControlError, null));
       const legs = ((await withTimeout(query, DEVICE_TIMEOUT_MS))?.legs ?? []).flatMap((leg) => {
         const host = parsePeerUri(leg.path)?.host;
         return host !== undefined && listOtherPeers().includes(host) ? [{ ...leg, host }] : [];

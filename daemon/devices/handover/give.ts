@@ -8,7 +8,8 @@
  * the servers of the legs refuse its epoch, and it becomes a forwarder as after a failover (demotion.ts).
  */
 import { errnoName } from '../../../core/base/errno.ts';
-import { ControlError } from '../../../core/control/error.ts';
+import { ignore } from '../../../core/base/expected-errors.ts';
+import { ControlError, isControlError } from '../../../core/control/error.ts';
 import { withDefaults } from '../../../core/control/options.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { BACKUP_LABEL } from '../../../core/control/transfers.ts';
@@ -114,7 +115,7 @@ export function grantMirror(
         async (error: unknown) => {
           if (isLeaving) return;
           // If this fails too, a crash may complete the move, which is safe.
-          await recordWriter.replace(device.definition, previousLegs).catch(() => undefined);
+          await recordWriter.replace(device.definition, previousLegs).catch(ignore(isControlError));
           throw error;
         },
       );

@@ -10,7 +10,8 @@
 
 import { randomBytes } from 'node:crypto';
 
-import { ControlError } from '../../../core/control/error.ts';
+import { fallBackOn, ignore } from '../../../core/base/expected-errors.ts';
+import { ControlError, isControlError } from '../../../core/control/error.ts';
 import { validateDeviceName } from '../../../core/control/name.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { MoveReport } from '../../../core/control/status.ts';
@@ -178,7 +179,9 @@ export class Handover implements HandoverService, ForwardingHost {
     const opened = await inspectLegs(forwarding, options, getEpoch, this.manager.context).catch(
       async (error: unknown) => {
         // Another host's claim either outranks this one, or cuts the connections that inspect the legs.
-        const now = await ask(target, { action: 'identify' }).catch(() => null);
+        const now = await ask(target, { action: 'identify' }).catch(
+          fallBackOn(isControlError, null),
+        );
         const hasMoved = now !== null && now.state.epoch !== found.sourceEpoch;
         throw hasMoved || toErrorInfo(error).code === 'taken-over'
           ? new ControlError('busy', LOST_RACE)
@@ -193,7 +196,7 @@ export class Handover implements HandoverService, ForwardingHost {
     } catch (error) {
       await opened.legs.close();
       const { stateFiles } = this.manager.context.store;
-      await stateFiles.remove(forwarding.record.mirrorUuid).catch(() => undefined);
+      await stateFiles.remove(forwarding.record.mirrorUuid).catch(ignore(isControlError));
       throw error;
     }
     await withRetryNote(device, this.take(device, forwarding, opened));

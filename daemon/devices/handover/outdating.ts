@@ -1,5 +1,6 @@
 /** Marks this host's legs as outdated (core/handover/outdating.ts), also for a shutdown. */
-import { ControlError } from '../../../core/control/error.ts';
+import { fallBackOn } from '../../../core/base/expected-errors.ts';
+import { ControlError, isControlError } from '../../../core/control/error.ts';
 import { decideMark, type StandingReport } from '../../../core/handover/outdating.ts';
 import { parsePeerUri } from '../../../core/nbd/uri.ts';
 import type { DeviceManager } from '../manager.ts';
@@ -80,7 +81,7 @@ export async function letLegLeave(
     // A mirror that has just moved here is still storing its first superblock. A leg that leaves without
     // that superblock would need a full resync.
     await withTimeout(
-      runner.call('wait-for-commit', null).catch(() => null),
+      runner.call('wait-for-commit', null).catch(fallBackOn(isControlError, null)),
       COMMIT_WAIT_MS,
     );
     // The request of another host must wait until I/O has resumed.

@@ -4,6 +4,7 @@
  * `LegManager` performs the re-add.
  */
 import { lstat } from 'node:fs/promises';
+import { fallBackOn, isSystemError } from '../../../core/base/expected-errors.ts';
 import type { Log } from '../../../core/base/ports.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { isLegUri } from '../../../core/control/leg-name.ts';
@@ -207,11 +208,6 @@ export class AutoReAdd {
 
   private async isAvailable(path: string): Promise<boolean> {
     if (isLegUri(path)) return isExportAvailable(path);
-    try {
-      await lstat(path);
-      return true;
-    } catch {
-      return false;
-    }
+    return lstat(path).then(() => true, fallBackOn(isSystemError, false));
   }
 }

@@ -3,7 +3,8 @@
  * shares, and keeps the list of legs in the device record current.
  */
 
-import { ControlError } from '../../../core/control/error.ts';
+import { ignore } from '../../../core/base/expected-errors.ts';
+import { ControlError, isControlError } from '../../../core/control/error.ts';
 import type { TargetEnvironment } from '../../../core/target/target.ts';
 import type { OpenLegs } from '../../legs/open-legs.ts';
 import type { Runner } from '../../engine/running-device/runner.ts';
@@ -85,7 +86,7 @@ export class PersistedLegList {
     );
     // Ignore a failure to write the record, and also a failure to fetch the legs, which occurs if
     // the device is stopping.
-    await saved.catch(() => undefined);
+    await saved.catch(ignore(isControlError));
   }
 
   private async currentLegs(): Promise<readonly LegRecord[]> {

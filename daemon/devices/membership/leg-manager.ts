@@ -4,7 +4,8 @@
  * This code runs in the control thread, where it opens, checks and closes the legs. The mirror
  * itself is changed through `runner.call`, because the mirror may run in another thread.
  */
-import { ControlError } from '../../../core/control/error.ts';
+import { ignore, isOperationalError } from '../../../core/base/expected-errors.ts';
+import { ControlError, isControlError } from '../../../core/control/error.ts';
 import { isLegUri } from '../../../core/control/leg-name.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { ConfirmFencedReport, LegStatus } from '../../../core/control/status.ts';
@@ -190,7 +191,7 @@ export class LegManager {
     // host. The operator may have learned of that loss before the mirror. An error from the write
     // is ignored. A caller with a token confirms only the losses that the status has already shown.
     if (ifToken === undefined)
-      await runner.call('force-superblock-update', null).catch(() => undefined);
+      await runner.call('force-superblock-update', null).catch(ignore(isControlError));
     return runner.call('confirm-fenced', { legs, ifToken });
   }
 
@@ -225,7 +226,7 @@ export class LegManager {
       warnings = await currentLegs.releaseClaims([leg]);
     };
     const closed = close();
-    closed.then(() => this.context.legList.refresh()).catch(() => undefined);
+    closed.then(() => this.context.legList.refresh()).catch(ignore(isOperationalError));
     const closing = closed.finally(() => {
       this.closing.delete(closing);
       this.releaseWaiters.get(leg)?.(warnings);

@@ -1,4 +1,5 @@
 // Takes the write stamps (legs/inspect/write-stamps.ts) of the legs that leave a running mirror.
+import { ignore, isOperationalError } from '../../../core/base/expected-errors.ts';
 import { FileDevice } from '../../host/files/file-device.ts';
 import { withTimeout } from '../../host/os/timing.ts';
 import { readWriteStamp } from '../../legs/inspect/write-stamps.ts';
@@ -36,7 +37,7 @@ export class ExternalWriteDetector {
     const device = this.context.currentLegs.devices.get(path);
     if (!(device instanceof FileDevice)) return;
     // Ignore errors, because the device may be stopping or the leg's filesystem may have failed.
-    const pending = this.takeStamp(path, device).catch(() => undefined);
+    const pending = this.takeStamp(path, device).catch(ignore(isOperationalError));
     this.pendingStamps.set(path, pending);
   }
 

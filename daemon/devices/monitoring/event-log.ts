@@ -7,6 +7,13 @@ import { readFileSync } from 'node:fs';
 import { appendFile, writeFile } from 'node:fs/promises';
 import * as z from 'zod';
 import { escapeControlChars } from '../../../core/base/control-chars.ts';
+import {
+  fallBackOn,
+  ignore,
+  isSystemError,
+  isOperationalError,
+} from '../../../core/base/expected-errors.ts';
+import { parseJson } from '../../../core/control/reply.ts';
 import type { EventsReport, EventStatus } from '../../../core/control/status.ts';
 import { SerialQueue } from '../../host/os/timing.ts';
 
@@ -81,13 +88,7 @@ export class EventLog {
       if (this.linesInFile < MAX_FILE_LINES) {
         this.linesInFile += 1;
         const appended = appendFile(this.file, formatLines([added]), { mode: 0o600 });
-        if (
-          await appended.then(
-            () => true,
-            () => false,
-          )
-        )
-          return;
+        if (await appended.then(() => true, fallBackOn(isSystemError, false))) return;
       }
       const lines = this.events.length;
       this.lastWrittenSeq = this.count;
@@ -95,7 +96,7 @@ export class EventLog {
       await this.copies.save(this.file, formatLines(this.events));
       this.linesInFile = lines;
     };
-    this.writes.run(write).catch(() => undefined);
+    this.writes.run(write).catch(ignore(isOperationalError));
   }
 
   /** Resolves when all queued writes have completed. Does not call fsync. */
@@ -175,15 +176,12 @@ function readEventFile(file: string, copies: FileCopies): EventStatus[] {
   let text = '';
   try {
     text = copies.load(file).toString();
-  } catch {
+  } catch (error) {
     // An unreadable file must not prevent the daemon from starting.
+    if (!isOperationalError(error)) throw error;
   }
-  const events = text.split('\n').flatMap((line) => {
-    try {
-      return [storedEvent.parse(JSON.parse(line))];
-    } catch {
-      return [];
-    }
-  });
+  const events = text
+    .split('\n')
+    .flatMap((line) => storedEvent.safeParse(parseJson(line)).data ?? []);
   return events.slice(-MAX_EVENTS);
 }

@@ -3,6 +3,8 @@
  * a newly opened dashboard can show recent history. The history is kept only in memory.
  */
 import { assert } from '../../../core/base/assert.ts';
+import { ignore } from '../../../core/base/expected-errors.ts';
+import { isControlError } from '../../../core/control/error.ts';
 import type {
   DeviceCounts,
   HistoryReport,
@@ -103,10 +105,7 @@ export class StatsHistory {
     // device can cause. A missed sample matters little in an hour of history.
     if (this.isSampling) return;
     this.isSampling = true;
-    await this.fetchStats().then(
-      (report) => this.add(report),
-      () => undefined,
-    );
+    await this.fetchStats().then((report) => this.add(report), ignore(isControlError));
     this.isSampling = false;
   }
 

@@ -2,8 +2,9 @@
  * Asks the other hosts why a volume is in trouble, so that its status shows the present cause
  * (core/control/peer-text.ts). A volume without such trouble causes no message.
  */
+import { fallBackOn } from '../../../core/base/expected-errors.ts';
 import type { DeviceKind } from '../../../core/control/commands.ts';
-import { ControlError } from '../../../core/control/error.ts';
+import { ControlError, isControlError } from '../../../core/control/error.ts';
 import { findPeerHost, listPeerHosts } from '../../../core/control/leg-name.ts';
 import { NO_PEER_FACTS, type PeerFacts } from '../../../core/control/peer-text.ts';
 import { getHealthyLegs } from '../../../core/control/redundancy.ts';
@@ -118,7 +119,7 @@ export async function describeSilentServer(
     ask(target, { action: 'usable' }, QUICK).then(
       ({ isUsable }) => isUsable,
       // If a host cannot tell, `dmio failover` decides.
-      () => true,
+      fallBackOn(isControlError, true),
     ),
   );
   const [hasMet, ...usable] = await Promise.all([hasMetSinceBoot(legs, [host]), ...verdicts]);
@@ -143,7 +144,9 @@ export async function hasMetSinceBoot(
   const answers = await Promise.all(
     targets
       .filter(({ host }) => !lostHosts.includes(host))
-      .map((target) => ask(target, { action: 'usable' }, QUICK).catch(() => null)),
+      .map((target) =>
+        ask(target, { action: 'usable' }, QUICK).catch(fallBackOn(isControlError, null)),
+      ),
   );
   return answers.some((answer) => answer?.hasContact === true);
 }
@@ -202,7 +205,9 @@ async function servesApart(host: string, own: DeviceStatus): Promise<boolean> {
   const isWriting = ({ state, waitsFor }: ServedStatus): boolean =>
     state !== 'failed' && state !== 'starting' && waitsFor.length === 0;
   if (!isWriting(own)) return false;
-  const other = await fetchLocalStatus({ host, name: own.name }).catch(() => null);
+  const other = await fetchLocalStatus({ host, name: own.name }).catch(
+    fallBackOn(isControlError, null),
+  );
   if (other?.uuid !== own.uuid || other.forward !== undefined || !isWriting(other)) return false;
   const listInSync = ({ legs }: ServedStatus): string[] =>
     legs.filter(({ state }) => state === 'in-sync').map(({ leg }) => leg);

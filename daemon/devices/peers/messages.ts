@@ -10,6 +10,7 @@
 import * as z from 'zod';
 
 import { escapeControlChars } from '../../../core/base/control-chars.ts';
+import { isOperationalError } from '../../../core/base/expected-errors.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import { ControlError, isErrorCode } from '../../../core/control/error.ts';
 import { VERSION } from '../../../core/control/version.ts';
@@ -266,7 +267,8 @@ function escapeText(_key: string, value: unknown): unknown {
 function decode<T>(schema: z.ZodType<T>, bytes: Uint8Array): T | undefined {
   try {
     return schema.parse(JSON.parse(Buffer.from(bytes).toString(), escapeText));
-  } catch {
+  } catch (error) {
+    if (!isOperationalError(error)) throw error;
     return undefined;
   }
 }

@@ -5,7 +5,9 @@
 import { fstat } from 'node:fs';
 import { statfs } from 'node:fs/promises';
 import { promisify } from 'node:util';
+import { ignore } from '../../../core/base/expected-errors.ts';
 import { sectorsCeil, sectorsFloor, sectorsToBytes } from '../../../core/base/units.ts';
+import { isControlError } from '../../../core/control/error.ts';
 import { BLOCK_SECTORS, roundUp } from '../../../core/snapshot/layout.ts';
 import { NO_LONGER_FULL } from '../../../core/snapshot/space.ts';
 import { getExtendableFile } from '../../legs/reserve-metadata.ts';
@@ -23,7 +25,7 @@ export async function provideSpace(manager: DeviceManager, name: string): Promis
   if (device === undefined) return;
   await growStore(manager, device);
   // A device that has stopped needs no answer.
-  await device.runner.call('snapshot-answer-space', null).catch(() => undefined);
+  await device.runner.call('snapshot-answer-space', null).catch(ignore(isControlError));
 }
 
 /** Tries to enlarge the store by at least `neededBytes`. Returns true if the store has grown. */

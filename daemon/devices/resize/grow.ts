@@ -2,8 +2,9 @@
  * Measures the legs of a device that is to grow, validates the new size, and grows the device in
  * place. Both resize.ts and the code that adds a snapshot store use these steps.
  */
+import { ignore } from '../../../core/base/expected-errors.ts';
 import { sectorsToBytes, sectorsFloor } from '../../../core/base/units.ts';
-import { ControlError } from '../../../core/control/error.ts';
+import { ControlError, isControlError } from '../../../core/control/error.ts';
 import {
   computeGrownCapacity,
   computeMinLegSectors,
@@ -57,7 +58,7 @@ export async function recordLiveSize(device: Device): Promise<void> {
   const states = await device.runner.call('get-leg-states', null);
   device.definition = { ...device.definition, spec: live.spec };
   // The superblocks are authoritative, and the next write of the record includes this change.
-  await device.recordWriter.replace(device.definition, states?.legs).catch(() => undefined);
+  await device.recordWriter.replace(device.definition, states?.legs).catch(ignore(isControlError));
 }
 
 /**
@@ -234,7 +235,7 @@ export async function growLinearTo(device: Device, sectors: number): Promise<voi
     await runner.call('grow', { sectors, originSectors: undefined, deviceSectors });
     device.definition = next;
   } catch (error) {
-    await recordWriter.replace(definition).catch(() => undefined);
+    await recordWriter.replace(definition).catch(ignore(isControlError));
     throw error;
   } finally {
     await device.resume();

@@ -69,10 +69,7 @@ export function withStoreLock<T>(device: Device, change: () => Promise<T>): Prom
   const result = (lastChanges.get(device) ?? Promise.resolve()).then(() =>
     device.whileResizing(change),
   );
-  lastChanges.set(
-    device,
-    result.catch(() => undefined),
-  );
+  lastChanges.set(device, Promise.allSettled([result]));
   return result;
 }
 

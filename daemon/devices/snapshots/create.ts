@@ -4,6 +4,7 @@
  * need no lock in the control thread, and the timers of several schedules can fire together.
  */
 import { randomUUID } from 'node:crypto';
+import { ignore, isOperationalError } from '../../../core/base/expected-errors.ts';
 import { hasRetention, pickRetention } from '../../../core/base/retention.ts';
 import { INCOMING_NAME, type Checkpoint } from '../../../core/base/snapshots.ts';
 import { sectorsToBytes } from '../../../core/base/units.ts';
@@ -117,7 +118,9 @@ async function reuseUnchanged(
     const { name } = device;
     const removed = await removeExpired(device, current.label, args);
     // As for a new snapshot, a state directory that cannot be written does not fail the run.
-    await manager.incidents.endSnapshotFailure(name, current.label).catch(() => undefined);
+    await manager.incidents
+      .endSnapshotFailure(name, current.label)
+      .catch(ignore(isOperationalError));
     const snapshot = describeCheckpoint(manager, name, current);
     return { name, snapshot, isUnchanged: true, addedStoreBytes: null, removed, warnings: [] };
   });

@@ -11,9 +11,10 @@
  * limit in the device's own thread. A crash can leave some of the snapshots, but the command has then
  * not reported success.
  */
+import { ignore } from '../../../core/base/expected-errors.ts';
 import { selectExpired, type RetentionPolicy } from '../../../core/base/retention.ts';
 import type { Checkpoint } from '../../../core/base/snapshots.ts';
-import { ControlError } from '../../../core/control/error.ts';
+import { ControlError, isControlError } from '../../../core/control/error.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { isSnapshot, type CreateRequest } from '../../../core/snapshot/checkpoints.ts';
 import type { Device } from '../device.ts';
@@ -71,7 +72,7 @@ async function createMember(
     const { created, isInTime } = await runner.call('snapshot-create-paused', request);
     if (isInTime) return { device, created };
   } catch (error) {
-    await runner.call('snapshot-unpause', { id: request.id }).catch(() => undefined);
+    await runner.call('snapshot-unpause', { id: request.id }).catch(ignore(isControlError));
     throw error;
   }
   throw new ControlError(

@@ -18,10 +18,11 @@
 import { randomBytes } from 'node:crypto';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
+import { fallBackOn, ignore, isOperationalError } from '../../../core/base/expected-errors.ts';
 import { pickRetention } from '../../../core/base/retention.ts';
 import { INCOMING_NAME } from '../../../core/base/snapshots.ts';
 import { formatBytes, sectorsCeil, sectorsToBytes } from '../../../core/base/units.ts';
-import { ControlError } from '../../../core/control/error.ts';
+import { ControlError, isControlError } from '../../../core/control/error.ts';
 import {
   type CommandArgs,
   type CommandResults,
@@ -85,9 +86,9 @@ export class IncomingTransfers {
     );
     const transfer = new IncomingTransfer(this.manager, device, socket);
     const cleanUp = async (): Promise<void> => {
-      (await listening.catch(() => null))?.close();
+      (await listening.catch(fallBackOn(isOperationalError, null)))?.close();
       // If this fails, the device stays closed, as after any other interrupted transfer.
-      await transfer.undoIfUntouched().catch(() => undefined);
+      await transfer.undoIfUntouched().catch(ignore(isControlError));
       this.reservations.delete(device);
       device.isReceiving = false;
     };
@@ -120,7 +121,7 @@ export class IncomingTransfers {
   ): Promise<T> {
     const reservation = this.getReservation(name, signal);
     const result = reservation.idle.then(() => command(reservation.transfer));
-    reservation.idle = result.catch(() => undefined);
+    reservation.idle = Promise.allSettled([result]);
     return result;
   }
 

@@ -2,6 +2,7 @@
  * Plans the start of an existing mirror: reads its metadata, and then applies the verdicts of
  * `decideLeg` to the legs.
  */
+import { ignore, isOperationalError } from '../../../core/base/expected-errors.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import { advise, formatAdvice } from '../../../core/control/device-text.ts';
@@ -175,7 +176,7 @@ async function explainLostSuperblocks(
   error: unknown,
 ): Promise<ControlError | undefined> {
   if (!(error instanceof ControlError) || error.code !== 'bad-leg') return undefined;
-  const probe = (path: string) => probeLeg(legs, path).catch(() => undefined);
+  const probe = (path: string) => probeLeg(legs, path).catch(ignore(isOperationalError));
   const inSync = mirror.legs.flatMap(({ path, state }) => (state === 'in-sync' ? [path] : []));
   const [source] = inSync;
   const content = source === undefined ? undefined : await probe(source);

@@ -4,9 +4,10 @@
  * recorded in the state directory, daemon/devices/create/create.ts for a new device, and assemble.ts for `dmio
  * assemble`. A failed start exports nothing.
  */
+import { fallBackOn, ignore, isOperationalError } from '../../../core/base/expected-errors.ts';
 import { stackLimits } from '../../../core/block/limits.ts';
 import type { Loop } from '../../../core/block/loop.ts';
-import { ControlError } from '../../../core/control/error.ts';
+import { ControlError, isControlError } from '../../../core/control/error.ts';
 import type { EventData } from '../../../core/control/events.ts';
 import { resolveOptions } from '../../../core/control/options.ts';
 import { isActiveState } from '../../../core/mirror/legs/leg.ts';
@@ -204,7 +205,7 @@ export async function activateDevice(
       });
     }
   } catch (error) {
-    if (persistMode === 'new') await recordWriter.rollBack().catch(() => undefined);
+    if (persistMode === 'new') await recordWriter.rollBack().catch(ignore(isOperationalError));
     await runner.drainAndStop();
     await runner.waitUntilIdle();
     throw error;
@@ -250,10 +251,10 @@ function startDevice(
   } = options;
   // Capture the leg states first, because the mirror reports any later failure as an event of its
   // own. The call fails if the device has already stopped.
-  const initialStatus = runner.call('status', null).catch(() => null);
+  const initialStatus = runner.call('status', null).catch(fallBackOn(isControlError, null));
   runner.start();
   for (const { path: leg, hasUnreadableHead } of plan?.legs ?? [])
-    if (hasUnreadableHead) runner.call('repair-leg-head', { leg }).catch(() => undefined);
+    if (hasUnreadableHead) runner.call('repair-leg-head', { leg }).catch(ignore(isControlError));
   const device = new Device(options, context);
   void initialStatus.then((status) => {
     for (const leg of status?.legs.filter(({ state }) => !isActiveState(state)) ?? []) {
@@ -322,7 +323,9 @@ async function prepareMirrorLegs(
   // that was created ahead of a move then stays in use.
   const isInherited = predecessor !== undefined;
   if (isInherited)
-    await context.store.stateFiles.create(plan.assembly.authoritative).catch(() => undefined);
+    await context.store.stateFiles
+      .create(plan.assembly.authoritative)
+      .catch(ignore(isControlError));
   const isOptional = isManagedExternally({ ...definition, writer: legs.writer });
   await openStateFile(legs, plan, { isNew: isNew && !isInherited, isOptional }, context);
   if (isNew) legs.removeNewStateFile = async () => context.store.stateFiles.remove(mirrorUuid);

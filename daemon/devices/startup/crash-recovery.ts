@@ -10,7 +10,9 @@
  */
 import { setImmediate as turn, setTimeout as sleep } from 'node:timers/promises';
 
+import { ignore } from '../../../core/base/expected-errors.ts';
 import type { Log } from '../../../core/base/ports.ts';
+import { isControlError } from '../../../core/control/error.ts';
 import type { DeviceRecord } from '../../state/device-record.ts';
 import { withChangeTimeout } from '../close.ts';
 import type { StartingDevices } from '../starting.ts';
@@ -72,7 +74,8 @@ export class CrashRecovery {
     this.crashed = new Map();
     const legs = new Map([...crashed].map(([name, { record }]) => [name, record.spec.legs]));
     // A failure is not thrown, because the manager publishes it as an event.
-    const attempt = (name: string): Promise<void> => host.retryStart(name).catch(() => undefined);
+    const attempt = (name: string): Promise<void> =>
+      host.retryStart(name).catch(ignore(isControlError));
     for (const [name, paths] of legs) host.starting.add(name, paths, null);
     await startConcurrently(legs, async (name) => {
       await withChangeTimeout(crashed.get(name)?.closed ?? Promise.resolve());

@@ -11,6 +11,7 @@ import { writeFile } from 'node:fs/promises';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
+import { fallBackOn, isSystemError } from '../../../core/base/expected-errors.ts';
 import type { Log } from '../../../core/base/ports.ts';
 import { isActiveState } from '../../../core/mirror/legs/leg.ts';
 import { isUdevRunning } from '../../nbd/attach/udev.ts';
@@ -54,7 +55,7 @@ export async function chooseLegWaitMs(dir: string | undefined): Promise<number> 
   if (dir === undefined) return 0;
   return writeFile(join(dir, 'started'), '', { flag: 'wx' }).then(
     () => BOOT_WAIT_MS,
-    () => 0,
+    fallBackOn(isSystemError, 0),
   );
 }
 

@@ -9,7 +9,9 @@
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 
+import { ignore } from '../../../core/base/expected-errors.ts';
 import type { Log } from '../../../core/base/ports.ts';
+import { isControlError } from '../../../core/control/error.ts';
 import { isLegUri } from '../../../core/control/leg-name.ts';
 import { isExportAvailable, wasExportInUse } from '../../nbd/remote/leg.ts';
 import { describeError } from '../../host/os/system-error.ts';
@@ -77,7 +79,7 @@ export class LateLegWatcher {
       // Retry the start if a missing leg has become available. Ignore a failed start, because the
       // manager reports the error in the log and in the device's status.
       if (isAnyAvailable && manager.isWaitingForLegs(name)) {
-        await this.options.retryStart(name).catch(() => undefined);
+        await this.options.retryStart(name).catch(ignore(isControlError));
       }
     }
   }

@@ -11,6 +11,7 @@
  * is used only if it holds the superblock of the expected leg. No server is contacted.
  */
 import { isDeepStrictEqual } from 'node:util';
+import { fallBackOn, isOperationalError } from '../../../core/base/expected-errors.ts';
 import type { Loop } from '../../../core/block/loop.ts';
 import { isLegUri } from '../../../core/control/leg-name.ts';
 import {
@@ -155,7 +156,9 @@ async function searchLegs(
       .slice(0, Math.max(0, MAX_EXAMINED_PATHS - examined.size));
     for (const path of fresh) examined.add(path);
     const results = fresh.map((path) =>
-      timeouts.run(path, () => examine(path, sizes, loop)).catch(() => null),
+      timeouts
+        .run(path, () => examine(path, sizes, loop))
+        .catch(fallBackOn(isOperationalError, null)),
     );
     for (const one of await Promise.all(results))
       if (one?.superblock.mirrorUuid === mirrorUuid) sightings.push(one);

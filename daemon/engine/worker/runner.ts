@@ -5,8 +5,9 @@
  */
 import { assert } from '../../../core/base/assert.ts';
 import { ERRNO } from '../../../core/base/errno.ts';
+import { ignore } from '../../../core/base/expected-errors.ts';
 import type { Log } from '../../../core/base/ports.ts';
-import { ControlError, type ErrorCode } from '../../../core/control/error.ts';
+import { ControlError, isControlError, type ErrorCode } from '../../../core/control/error.ts';
 import type { SnapshotMessage } from '../running-device/top-device.ts';
 import type { MirrorEvent } from '../../../core/mirror/options.ts';
 import type { NegotiatedOptions } from '../../../core/nbd/negotiated.ts';
@@ -150,7 +151,7 @@ export class WorkerRunner implements Runner {
   /** Resolves when the I/O thread no longer refers to the descriptors of a remote leg, or has exited. */
   async closeLeg(id: number): Promise<void> {
     this.post({ kind: 'leg-closed', id });
-    await this.request({ name: 'submit' }).catch(() => undefined);
+    await this.request({ name: 'submit' }).catch(ignore(isControlError));
   }
 
   /**
@@ -220,7 +221,7 @@ export class WorkerRunner implements Runner {
     if (this.isDead) return;
     // Ignore a failure of the `remove` request, because a thread that has died no longer uses the
     // legs either.
-    await this.request({ name: 'remove' }).catch(() => undefined);
+    await this.request({ name: 'remove' }).catch(ignore(isControlError));
     this.isDead = true;
     this.thread.removeDevice(this.device);
   }

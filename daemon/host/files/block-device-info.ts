@@ -3,6 +3,7 @@
 import { existsSync } from 'node:fs';
 import { readFile } from 'node:fs/promises';
 import { formatDeviceNumber } from '../../../core/base/device-number.ts';
+import { ignore } from '../../../core/base/expected-errors.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { Storage } from '../os/filesystem.ts';
@@ -26,10 +27,9 @@ export interface BlockDeviceInfo {
 export async function readBlockDeviceInfo(rdev: bigint): Promise<BlockDeviceInfo> {
   const directory = `/sys/dev/block/${formatDeviceNumber(rdev)}`;
   // A partition has no queue directory, so fall back to that of the whole disk.
-  const readLimit = (name: string): Promise<number> =>
-    readNumber(`${directory}/queue/${name}`).catch(() =>
-      readNumber(`${directory}/../queue/${name}`),
-    );
+  const readLimit = async (name: string): Promise<number> =>
+    (await readNumber(`${directory}/queue/${name}`).catch(ignore(['ENOENT']))) ??
+    readNumber(`${directory}/../queue/${name}`);
   const [sectors, readOnly, blockSize, discardBytes, zeroBytes] = await Promise.all([
     readNumber(`${directory}/size`),
     readNumber(`${directory}/ro`),

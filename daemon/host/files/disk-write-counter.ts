@@ -7,6 +7,7 @@
 import { existsSync, fstatSync, readFileSync, statSync } from 'node:fs';
 
 import { formatDeviceNumber } from '../../../core/base/device-number.ts';
+import { isSystemError } from '../../../core/base/expected-errors.ts';
 import { listMounts } from '../os/mounts.ts';
 
 /**
@@ -35,7 +36,8 @@ export class DiskWriteCounter {
       this.path ??= this.findStatPath();
       const fields = readFileSync(this.path, 'ascii').trim().split(/\s+/);
       return COMPLETED_IO_FIELDS.reduce((sum, field) => sum + Number(fields[field] ?? 0), 0);
-    } catch {
+    } catch (error) {
+      if (!isSystemError(error)) throw error;
       return 0;
     }
   }

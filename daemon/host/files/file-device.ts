@@ -16,6 +16,7 @@ import { promisify } from 'node:util';
 import { assert } from '../../../core/base/assert.ts';
 import { FALLOC_FL } from '../os/syscalls.ts';
 import { ERRNO, toErrno } from '../../../core/base/errno.ts';
+import { ignore, isSystemError } from '../../../core/base/expected-errors.ts';
 import { Pool } from '../../../core/base/pool.ts';
 import { Ring } from '../../../core/base/ring.ts';
 import { sectorsToBytes, SECTOR_SIZE } from '../../../core/base/units.ts';
@@ -28,7 +29,7 @@ import type { Loop } from '../../../core/block/loop.ts';
 import { hasData, REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import type { Extent } from '../../../core/block/extent.ts';
 import { needsSync, SyncErrorLatch } from '../../../core/block/sync-error-latch.ts';
-import { ControlError } from '../../../core/control/error.ts';
+import { ControlError, isControlError } from '../../../core/control/error.ts';
 import { toOpenError } from './open-error.ts';
 import { nextOpenId } from './open-id.ts';
 import { createHoleMap, type HoleMap } from '../os/hole-map.ts';
@@ -309,7 +310,8 @@ export class FileDevice implements BlockDevice {
     try {
       // eslint-disable-next-line no-restricted-syntax -- reads the cached inode of a local file
       return fs.fstatSync(this.file.fd);
-    } catch {
+    } catch (error) {
+      if (!isSystemError(error)) throw error;
       // Ignore a failure of fstat(2), because it means that the filesystem has failed, and reads
       // and writes will report that.
       return undefined;
@@ -436,7 +438,7 @@ export class FileDevice implements BlockDevice {
    */
   async close(): Promise<void> {
     // Only a timeout can fail the wait, because `release` ignores errors.
-    await this.closeWhenIdle(() => this.file.release()).catch(() => undefined);
+    await this.closeWhenIdle(() => this.file.release()).catch(ignore(isControlError));
   }
 
   /**
@@ -454,7 +456,7 @@ export class FileDevice implements BlockDevice {
     this.isClosed = true;
     const closed = Promise.allSettled(this.calls).then(close);
     // After a timeout, nothing else handles an error.
-    closed.catch(() => undefined);
+    void Promise.allSettled([closed]);
     return this.timeouts.runOnOpenLeg(this.name, () => closed);
   }
 

@@ -12,6 +12,7 @@ import { realpath, stat } from 'node:fs/promises';
 import { basename } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { formatDeviceNumber } from '../../../core/base/device-number.ts';
+import { ignore, isSystemError } from '../../../core/base/expected-errors.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { listDiskUsers } from '../os/disk-users.ts';
 import { getErrorCode } from '../os/system-error.ts';
@@ -73,7 +74,7 @@ export async function listImageUsers(path: string): Promise<readonly string[]> {
  * it. Returns undefined if there is no such process, or if it disappears within EXIT_WAIT_MS.
  */
 export async function describeExitedLockOwner(path: string): Promise<string | undefined> {
-  const stats = await stat(path, { bigint: true }).catch(() => undefined);
+  const stats = await stat(path, { bigint: true }).catch(ignore(isSystemError));
   const pid = stats && listLockOwners(stats, ['FLOCK']).find(isStuckInExit);
   if (pid === undefined) return undefined;
   for (let waitedMs = 0; waitedMs < EXIT_WAIT_MS; waitedMs += EXIT_POLL_MS) {
@@ -153,7 +154,8 @@ function hasDiskOpen(pid: string, rdev: bigint): boolean | undefined {
       const stats = statSync(link, { bigint: true, throwIfNoEntry: false });
       return stats?.isBlockDevice() === true && stats.rdev === rdev;
     });
-  } catch {
+  } catch (error) {
+    if (!isSystemError(error)) throw error;
     return undefined;
   }
 }

@@ -11,6 +11,12 @@ import { promisify } from 'node:util';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { assert } from '../../../core/base/assert.ts';
 import { ERRNO, errnoName } from '../../../core/base/errno.ts';
+import {
+  fallBackOn,
+  ignore,
+  isSystemError,
+  isOperationalError,
+} from '../../../core/base/expected-errors.ts';
 import { MAX_BYTES, SECTOR_SIZE } from '../../../core/base/units.ts';
 import type { Loop } from '../../../core/block/loop.ts';
 import type { CacheMode } from '../../../core/control/cache.ts';
@@ -107,7 +113,7 @@ export async function openFileDevice(path: string, options: OpenFileOptions): Pr
     return await POOL_LIMITS.get(getOpenLimitId(path)).run(() => opener.run());
   } catch (error) {
     // Ignore cleanup errors, because the user needs to see the original error.
-    await opener.undo().catch(() => undefined);
+    await opener.undo().catch(ignore(isOperationalError));
     throw toOpenError(path, error);
   }
 }
@@ -129,7 +135,7 @@ function getOpenLimitId(path: string): string {
 export async function checkDistinctFiles(paths: readonly string[]): Promise<void> {
   const seen = new Map<string, string>();
   for (const path of paths) {
-    const stats = await statOrUndefined(path).catch(() => undefined);
+    const stats = await statOrUndefined(path).catch(ignore((error) => error instanceof OpenError));
     if (stats === undefined) continue;
     const identity = getFileIdentity(stats);
     const duplicate = seen.get(identity);
@@ -248,7 +254,7 @@ class FileOpener {
     this.lockedIdentity = undefined;
     // Ignore errors: Linux frees the descriptor regardless, and the owner has already flushed its
     // data.
-    for (const fd of this.fds.splice(0)) await close(fd).catch(() => undefined);
+    for (const fd of this.fds.splice(0)) await close(fd).catch(ignore(isSystemError));
   }
 
   /**
@@ -523,7 +529,7 @@ export async function validateNewLegPath(path: string): Promise<string | undefin
     );
   }
   const parent = dirname(path);
-  const dir = await realpath(parent).catch(() => parent);
+  const dir = await realpath(parent).catch(fallBackOn(isSystemError, parent));
   const volatileDir = VOLATILE_DIRS.find(
     (prefix) => dir === prefix || dir.startsWith(`${prefix}/`),
   );

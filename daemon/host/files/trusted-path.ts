@@ -6,6 +6,7 @@
 import { constants } from 'node:fs';
 import { lstat, readlink } from 'node:fs/promises';
 import { join, resolve } from 'node:path';
+import { fallBackOn } from '../../../core/base/expected-errors.ts';
 import { getErrorCode } from '../os/system-error.ts';
 import { OpenError } from './open-error.ts';
 
@@ -62,7 +63,7 @@ export async function resolveTrustedPath(
  */
 export async function verifyOpenedPath(path: string, resolved: string, fd: number): Promise<void> {
   // Skip the check if /proc is not mounted. The open then fails later with a clearer message.
-  const actual = await readlink(`/proc/self/fd/${fd}`).catch(() => resolved);
+  const actual = await readlink(`/proc/self/fd/${fd}`).catch(fallBackOn(['ENOENT'], resolved));
   if (foldCase(actual) === foldCase(resolved)) return;
   throw new OpenError('busy', `${path} was replaced while it was being opened`);
 }

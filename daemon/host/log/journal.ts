@@ -7,6 +7,7 @@
  * text lines with a priority prefix, which systemd forwards to the journal.
  */
 import { fstatSync } from 'node:fs';
+import { isSystemError } from '../../../core/base/expected-errors.ts';
 import type { LogFields } from '../../../core/base/ports.ts';
 import { findEventType } from '../../../core/control/events.ts';
 import { AF, SOCK, systemCalls, encodeSockaddrUn } from '../os/syscalls.ts';
@@ -24,7 +25,8 @@ export function isJournalStream(environment: NodeJS.ProcessEnv, fd = 2): boolean
   try {
     const { dev, ino } = fstatSync(fd);
     return environment['JOURNAL_STREAM'] === `${dev}:${ino}`;
-  } catch {
+  } catch (error) {
+    if (!isSystemError(error)) throw error;
     return false;
   }
 }

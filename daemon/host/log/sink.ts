@@ -4,6 +4,7 @@
  * up, further lines are dropped and counted.
  */
 import { constants, fstatSync, openSync, writeSync } from 'node:fs';
+import { isSystemError } from '../../../core/base/expected-errors.ts';
 import { getErrorCode } from '../os/system-error.ts';
 
 /** Enough for about 5,000 lines. */
@@ -119,9 +120,10 @@ export function openNonblockingStderr(): number {
   if (stats.isFIFO() || stats.isCharacterDevice()) {
     try {
       return openSync('/proc/self/fd/2', O_WRONLY | O_NONBLOCK | O_NOCTTY);
-    } catch {
+    } catch (error) {
       // Fall back to the shared descriptor if stderr cannot be reopened, as happens when the
       // terminal belongs to another user.
+      if (!isSystemError(error)) throw error;
     }
   }
   // Get the descriptor through `process.stderr`, because Node makes the descriptor non-blocking

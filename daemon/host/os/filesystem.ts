@@ -3,6 +3,7 @@
 import { type BigIntStats, type StatsFs, existsSync, mkdirSync, statSync } from 'node:fs';
 import { statfs } from 'node:fs/promises';
 import { dirname } from 'node:path';
+import { ignore, isSystemError } from '../../../core/base/expected-errors.ts';
 import { getErrorCode } from './system-error.ts';
 
 /** The filesystem that holds a regular file, or the disk that a device node refers to. */
@@ -38,7 +39,7 @@ export function getReserveBytes({ blocks, bsize }: StatsFs): number {
 
 export async function readStorage(fd: number, stats: BigIntStats): Promise<Storage> {
   const isDisk = stats.isBlockDevice();
-  const fsMagic = (await statfs(`/proc/self/fd/${fd}`).catch(() => undefined))?.type ?? 0;
+  const fsMagic = (await statfs(`/proc/self/fd/${fd}`).catch(ignore(isSystemError)))?.type ?? 0;
   return { id: isDisk ? `disk ${stats.rdev}` : `filesystem ${stats.dev}`, fsMagic, isDisk };
 }
 

@@ -9,6 +9,7 @@
  * itself. The same exec also enlarges libuv's thread pool, whose size is fixed at startup too.
  */
 import { fstatSync } from 'node:fs';
+import { isSystemError } from '../../../core/base/expected-errors.ts';
 import { PR_SET_IO_FLUSHER, systemCalls } from './syscalls.ts';
 
 /**
@@ -61,7 +62,8 @@ function isOpen(fd: number): boolean {
   try {
     fstatSync(fd);
     return true;
-  } catch {
+  } catch (error) {
+    if (!isSystemError(error)) throw error;
     return false;
   }
 }

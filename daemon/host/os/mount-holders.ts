@@ -12,6 +12,7 @@
 import { closeSync, openSync, readlinkSync } from 'node:fs';
 import { join, relative } from 'node:path';
 
+import { isSystemError } from '../../../core/base/expected-errors.ts';
 import { createMountFilter } from './disk-users.ts';
 import { listMounts, parseMounts, type Mount } from './mounts.ts';
 import { runProgramSync } from './programs.ts';
@@ -124,7 +125,8 @@ function hasOpenFile(pid: string, mounts: readonly Mount[]): boolean {
       if (!mounts.some(({ mountPoint }) => path.startsWith(join(mountPoint, '/')))) return false;
       const mountId = readMountId(link);
       return mounts.some(({ id }) => id === mountId);
-    } catch {
+    } catch (error) {
+      if (!isSystemError(error)) throw error;
       return false;
     }
   });

@@ -4,6 +4,7 @@
  */
 import { closeSync, openSync } from 'node:fs';
 
+import { isSystemError } from '../../../core/base/expected-errors.ts';
 import { tryReadFile } from './try-read.ts';
 
 /**
@@ -36,8 +37,9 @@ function reserveFds(count: number): readonly number[] {
   const fds: number[] = [];
   try {
     while (fds.length < count) fds.push(openSync('/dev/null', 'r'));
-  } catch {
+  } catch (error) {
     // If an open fails, continue with the descriptors reserved so far.
+    if (!isSystemError(error)) throw error;
   }
   return fds;
 }

@@ -7,6 +7,7 @@
  */
 import { statfsSync } from 'node:fs';
 import { ERRNO } from '../../../core/base/errno.ts';
+import { isSystemError } from '../../../core/base/expected-errors.ts';
 import { XFS_SUPER_MAGIC } from './filesystem.ts';
 import { SEEK, systemCalls } from './syscalls.ts';
 
@@ -31,7 +32,8 @@ export function seekData(fd: number, start: number): number {
 function mayBeOnXfs(fd: number): boolean {
   try {
     return statfsSync(`/proc/self/fd/${fd}`).type === XFS_SUPER_MAGIC;
-  } catch {
+  } catch (error) {
+    if (!isSystemError(error)) throw error;
     return true;
   }
 }

@@ -13,11 +13,12 @@
  * libuv's pool cannot do this work, because its results arrive through Node's event loop.
  */
 
-import { readFileSync } from 'node:fs';
 import { Worker } from 'node:worker_threads';
 
+import { isOperationalError } from '../../../core/base/expected-errors.ts';
 import { SEEK_STATE, SEEK_WORD, type SeekMemory } from './seek-protocol.ts';
 import { systemCalls } from './syscalls.ts';
+import { tryReadFile } from './try-read.ts';
 
 /** The longest time for which one filesystem can make the caller wait without a break. */
 const MAX_BUDGET_MS = 100;
@@ -72,7 +73,8 @@ class Helper implements FileExtent {
       const worker = new Worker(new URL('./seek-main.js', import.meta.url), { workerData: memory });
       // A helper that has failed never becomes idle, so its error needs no further handling.
       worker.on('error', () => undefined).unref();
-    } catch {
+    } catch (error) {
+      if (!isOperationalError(error)) throw error;
       return false;
     }
     Atomics.wait(memory.words, SEEK_WORD.STATE, SEEK_STATE.STARTING, MAX_WAIT_MS);
@@ -96,13 +98,9 @@ class Helper implements FileExtent {
 
   /** Returns true if the thread runs or waits for a CPU, and false if it sleeps or /proc fails. */
   isRunnable(): boolean {
-    try {
-      const id = this.memory.words[SEEK_WORD.THREAD_ID] ?? 0;
-      const stat = readFileSync(`/proc/self/task/${id}/stat`, 'latin1');
-      return stat.startsWith(') R', stat.lastIndexOf(')'));
-    } catch {
-      return false;
-    }
+    const id = this.memory.words[SEEK_WORD.THREAD_ID] ?? 0;
+    const stat = tryReadFile(`/proc/self/task/${id}/stat`) ?? '';
+    return stat.startsWith(') R', stat.lastIndexOf(')'));
   }
 }
 

@@ -5,6 +5,7 @@
 
 import { readFileSync } from 'node:fs';
 import { isIPv4 } from 'node:net';
+import { isSystemError } from '../../../core/base/expected-errors.ts';
 
 export type SocketTable = 'unix' | 'tcp' | 'tcp6';
 
@@ -15,7 +16,8 @@ export type SocketTable = 'unix' | 'tcp' | 'tcp6';
 function readTableLines(table: SocketTable): readonly string[] {
   try {
     return readFileSync(`/proc/self/net/${table}`, 'utf8').split('\n').slice(1, -1);
-  } catch {
+  } catch (error) {
+    if (!isSystemError(error)) throw error;
     return [];
   }
 }

@@ -2,10 +2,13 @@
  * Extracts codes and readable messages from thrown values, in particular from Node's system errors.
  */
 
-/** Short descriptions in the style of errno(3), which replace Node's own messages. */
+import { getErrorCode, getErrorField } from '../../../core/base/expected-errors.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import type { ErrorInfo } from '../../../core/control/status.ts';
 
+export { getErrorCode };
+
+/** Short descriptions in the style of errno(3), which replace Node's own messages. */
 const ERRNO_MESSAGES: Readonly<Record<string, string>> = {
   EACCES: 'permission denied',
   EADDRINUSE: 'address already in use',
@@ -29,21 +32,6 @@ const ERRNO_MESSAGES: Readonly<Record<string, string>> = {
   EPERM: 'operation not permitted',
   EROFS: 'read-only file system',
 };
-
-/**
- * Returns a field of a thrown value, or undefined. The check avoids `instanceof`, which fails for
- * errors from another JavaScript realm, as under Jest.
- */
-function getErrorField(error: unknown, field: 'code' | 'errno' | 'message'): unknown {
-  return typeof error === 'object' && error !== null && field in error
-    ? (error as Record<string, unknown>)[field]
-    : undefined;
-}
-
-export function getErrorCode(error: unknown): string | undefined {
-  const code = getErrorField(error, 'code');
-  return typeof code === 'string' ? code : undefined;
-}
 
 /** EIO, and the errors of a corrupt filesystem (EBADMSG, EUCLEAN) or a dead FUSE server (ENOTCONN). */
 const DISK_ERRNOS = [5, 74, 117, 107];
@@ -77,29 +65,4 @@ export function toErrorInfo(error: unknown): ErrorInfo {
   if (!(error instanceof ControlError)) return { code: 'io', message: describeError(error) };
   const { code, message, refusal } = error;
   return { code, message, ...(refusal && { refusal }) };
-}
-
-/** Returns true if the operating system has reported the error, as opposed to a refusal or a bug in dmiod. */
-export function isSystemError(error: unknown): boolean {
-  return typeof getErrorField(error, 'errno') === 'number';
-}
-
-/**
- * Returns a handler for `catch` that yields `fallback` for an expected error, and throws any other error again.
- *
- * @param expected the codes of system errors or of ControlErrors, or a predicate such as `isSystemError`
- * @example const info = await stat(path).catch(fallBackOn(['ENOENT'], null));
- */
-export function fallBackOn<const T>(
-  expected: readonly string[] | ((error: unknown) => boolean),
-  fallback: T,
-): (error: unknown) => T {
-  return (error) => {
-    const isExpected =
-      typeof expected === 'function'
-        ? expected(error)
-        : expected.includes(getErrorCode(error) ?? '');
-    if (!isExpected) throw error;
-    return fallback;
-  };
 }

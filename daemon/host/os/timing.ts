@@ -42,7 +42,7 @@ export class SerialQueue {
       this.waitingTasks -= 1;
       return task();
     });
-    this.tail = result.catch(() => undefined);
+    this.tail = Promise.allSettled([result]);
     return result;
   }
 

@@ -1,11 +1,13 @@
 // Reads of paths that may be absent, such as those in /sys and /proc.
 import { readdirSync, readFileSync, realpathSync } from 'node:fs';
+import { isSystemError } from '../../../core/base/expected-errors.ts';
 
 /** Returns the trimmed contents of a file, or undefined if it cannot be read. */
 export function tryReadFile(path: string): string | undefined {
   try {
     return readFileSync(path, 'utf8').trim();
-  } catch {
+  } catch (error) {
+    if (!isSystemError(error)) throw error;
     return undefined;
   }
 }
@@ -14,7 +16,8 @@ export function tryReadFile(path: string): string | undefined {
 export function tryReadDir(path: string): readonly string[] {
   try {
     return readdirSync(path);
-  } catch {
+  } catch (error) {
+    if (!isSystemError(error)) throw error;
     return [];
   }
 }
@@ -26,7 +29,8 @@ export function tryReadDir(path: string): readonly string[] {
 export function tryRealpath(path: string): string {
   try {
     return realpathSync(path);
-  } catch {
+  } catch (error) {
+    if (!isSystemError(error)) throw error;
     return path;
   }
 }

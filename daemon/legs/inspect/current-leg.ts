@@ -2,7 +2,8 @@
  * Protects the legs from which another mirror can be assembled. `--force` does not overwrite such a leg,
  * because the command that has created a mirror is easily repeated, for example after a reinstall.
  */
-import { ControlError } from '../../../core/control/error.ts';
+import { fallBackOn } from '../../../core/base/expected-errors.ts';
+import { ControlError, isControlError } from '../../../core/control/error.ts';
 import { isLegUri } from '../../../core/control/leg-name.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import {
@@ -39,7 +40,7 @@ export function listCurrentLegs(
 
 /** Returns the superblock of a partition of `device` that is a current leg. Ignores what cannot be read. */
 export async function findCurrentPartition(device: BlockDevice): Promise<Superblock | undefined> {
-  const partitions = await readPartitions(device).catch(() => []);
+  const partitions = await readPartitions(device).catch(fallBackOn(isControlError, []));
   for (const [from, to] of partitions) {
     const sectors = Math.min(to, device.sectors) - from;
     const partition = new ProxyBlockDevice(

@@ -12,7 +12,9 @@ import { createHash } from 'node:crypto';
 import { fstat } from 'node:fs';
 import { uptime } from 'node:os';
 import { promisify } from 'node:util';
+import { fallBackOn, ignore, isOperationalError } from '../../../core/base/expected-errors.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
+import { isControlError } from '../../../core/control/error.ts';
 import { locateSuperblocks } from '../../../core/mirror/format/layout.ts';
 import type { Superblock } from '../../../core/mirror/format/superblock.ts';
 import { isActiveState } from '../../../core/mirror/legs/leg.ts';
@@ -47,7 +49,7 @@ export async function classifyStamp(
   const isOutdated = (stamp: WriteStamp): boolean =>
     (superblock?.writtenAtMs ?? 0) > getStampTimeMs(stamp);
   if (atPath !== undefined && wasLeftOut(atPath) && !isOutdated(atPath)) return 'left-out';
-  const now = await readFileTime(device).catch(() => null);
+  const now = await readFileTime(device).catch(fallBackOn(isOperationalError, null));
   if (now === null) return 'none';
   const stamp = stamps.find(({ key }) => key === now.key);
   if (stamp?.written === now.written) return 'same';
@@ -115,16 +117,18 @@ export async function saveWriteStamps(
     // A read-only mirror cannot resync a modified leg, so a new stamp must not erase the evidence.
     const isStamped = (!isActiveState(state) || legs.isReadOnly) && legs.writeStamps.has(path);
     if (isStamped || !(device instanceof FileDevice)) continue;
-    const stamp = await readWriteStamp(device).catch(() => null);
+    const stamp = await readWriteStamp(device).catch(fallBackOn(isOperationalError, null));
     const reader = legs.getBlockDeviceOrAbsent(path);
     const content =
       legs.getDataOffset(path) > 0
         ? null
-        : await readContentDigests(reader, deviceSectors || reader.sectors).catch(() => null);
+        : await readContentDigests(reader, deviceSectors || reader.sectors).catch(
+            fallBackOn(isControlError, null),
+          );
     if (content !== null) legs.setWriteStamp(path, { key: '', written: '', ...stamp, content });
     else if (stamp !== null) legs.setWriteStamp(path, stamp);
   }
-  await recordWriter.save().catch(() => undefined);
+  await recordWriter.save().catch(ignore(isControlError));
 }
 
 /**

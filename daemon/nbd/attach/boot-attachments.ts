@@ -1,6 +1,7 @@
 // Finds the devices for which `dmio attach --persistent` has enabled dmiod-attach@NAME.service.
 import { readdir } from 'node:fs/promises';
-import { getErrorCode, isSystemError } from '../../host/os/system-error.ts';
+import { isSystemError } from '../../../core/base/expected-errors.ts';
+import { getErrorCode } from '../../host/os/system-error.ts';
 import { withTimeout } from '../../host/os/timing.ts';
 
 /** The directory in which `systemctl enable` creates the links of that unit. */

@@ -7,7 +7,8 @@
  */
 import { open } from 'node:fs/promises';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { describeError, fallBackOn, isSystemError } from '../../host/os/system-error.ts';
+import { fallBackOn, isSystemError } from '../../../core/base/expected-errors.ts';
+import { describeError } from '../../host/os/system-error.ts';
 import { withTimeout } from '../../host/os/timing.ts';
 
 /** Flushes keep failing until the mirror has rewritten the affected regions. */

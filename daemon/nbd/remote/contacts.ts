@@ -8,17 +8,18 @@
  * The list is in contacts.json, so that it survives a restart of the daemon. A list that cannot be read or
  * written only makes `dmio failover` more cautious.
  */
-import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import * as z from 'zod';
 
 import type { Log } from '../../../core/base/ports.ts';
+import { parseJson } from '../../../core/control/reply.ts';
 import { formatPeerUri } from '../../../core/nbd/uri.ts';
 import type { WriterRequest } from '../../../core/nbd/writer.ts';
 import { readBootId } from '../../host/os/boot-id.ts';
 import { describeError } from '../../host/os/system-error.ts';
 import { writeVolatileJson } from '../../host/os/state-reader.ts';
+import { tryReadFile } from '../../host/os/try-read.ts';
 
 /** A process runs one daemon, so this is global, like the ledger of connections. */
 let legs = new Set<string>();
@@ -30,13 +31,9 @@ export function openContacts(dir: string, log: Log): void {
   const bootId = readBootId();
   // A schema at the top level would pull its library into the bundle of the worker thread.
   const schema = z.object({ format: z.literal(1), bootId: z.string(), legs: z.array(z.string()) });
-  try {
-    const stored = schema.parse(JSON.parse(readFileSync(path, 'utf8')));
-    legs = new Set(stored.bootId === bootId ? stored.legs : []);
-  } catch {
-    // The file is not synced, so a power failure can leave it absent or truncated.
-    legs = new Set();
-  }
+  // The file is not synced, so a power failure can leave it absent or truncated.
+  const stored = schema.safeParse(parseJson(tryReadFile(path) ?? '')).data;
+  legs = new Set(stored !== undefined && stored.bootId === bootId ? stored.legs : []);
   save = () => {
     try {
       writeVolatileJson(path, { format: 1, bootId, legs: [...legs] });

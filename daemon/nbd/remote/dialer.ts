@@ -13,6 +13,7 @@
  *   includes an epoch number. A writer with a higher epoch takes the export over, and the server
  *   refuses the previous writer from then on (core/nbd/writer.ts).
  */
+import { fallBackOn, isOperationalError } from '../../../core/base/expected-errors.ts';
 import type { Log } from '../../../core/base/ports.ts';
 import type { ServerInfo } from '../../../core/nbd/client-handshake.ts';
 import { REPLY } from '../../../core/nbd/proto.ts';
@@ -147,7 +148,7 @@ export class Dialer {
    * compatibility nor recorded in the ledger, and the caller must close it.
    */
   connectExtra(): Promise<NbdConnection | null> {
-    return this.dial().connected.catch(() => null);
+    return this.dial().connected.catch(fallBackOn(isOperationalError, null));
   }
 
   /**

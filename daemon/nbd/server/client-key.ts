@@ -5,6 +5,7 @@
 import { readFileSync } from 'node:fs';
 import * as z from 'zod';
 
+import { isSystemError } from '../../../core/base/expected-errors.ts';
 import { getErrorCode } from '../../host/os/system-error.ts';
 import type { ClientIdentity } from './client.ts';
 
@@ -84,7 +85,8 @@ function readProcess(pid: number): { readonly command: string; readonly start: s
   try {
     bootId ??= readFileSync('/proc/sys/kernel/random/boot_id', 'utf8').trim();
     stat = readFileSync(`/proc/${pid}/stat`, 'utf8');
-  } catch {
+  } catch (error) {
+    if (!isSystemError(error)) throw error;
     // The mount option hidepid hides the processes of other users. The PID must then suffice.
     return exists(pid) ? { command: 'process', start: bootId ?? '' } : null;
   }

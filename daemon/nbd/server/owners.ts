@@ -22,8 +22,9 @@
 import { randomBytes } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
 
+import { fallBackOn, ignore } from '../../../core/base/expected-errors.ts';
 import type { Log } from '../../../core/base/ports.ts';
-import { ControlError } from '../../../core/control/error.ts';
+import { ControlError, isControlError } from '../../../core/control/error.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { ExportTable } from '../../../core/export/export-table.ts';
 import type { WriterDecision } from '../../../core/nbd/directory.ts';
@@ -71,7 +72,7 @@ export interface OwnerStore {
 interface Ownership {
   owner: StoredOwner | null;
   /** Resolves when the change in progress has ended. Null if there is no such change. */
-  change: Promise<void> | null;
+  change: Promise<unknown> | null;
   /**
    * The outcomes of the last requests that ended without changing the owner. Each is kept until its
    * writer asks again. `error` is null for a successful check.
@@ -303,10 +304,7 @@ export class ExportOwners {
     if (open !== undefined) open.abort('the client has given up this connection');
     // The call fails if the device is stopping.
     else
-      this.options.exports
-        .find(name)
-        ?.hasSession(sessionId)
-        .then(onAnswer, () => undefined);
+      this.options.exports.find(name)?.hasSession(sessionId).then(onAnswer, ignore(isControlError));
     return NOT_YET;
   }
 
@@ -382,7 +380,7 @@ export class ExportOwners {
   private runExclusive(name: string, change: () => Promise<void>): Promise<void> {
     const ownership = this.load(name);
     const result = change().finally(() => (ownership.change = null));
-    ownership.change = result.catch(() => undefined);
+    ownership.change = Promise.allSettled([result]);
     return result;
   }
 
@@ -457,7 +455,7 @@ export class ExportOwners {
       this.options.exports
         .find(name)
         ?.handOver(keptActivation)
-        .catch(() => false);
+        .catch(fallBackOn(isControlError, false));
     while ((await handOver()) === false) await sleep(POLL_MS, undefined, { ref: false });
   }
 }

@@ -6,6 +6,7 @@ import { createPrivateKey, X509Certificate } from 'node:crypto';
 import { constants, readFileSync, statSync } from 'node:fs';
 import { join } from 'node:path';
 import { createSecureContext } from 'node:tls';
+import { isOperationalError } from '../../../core/base/expected-errors.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { readState } from '../../host/os/state-reader.ts';
@@ -100,7 +101,8 @@ export function validatePems(pems: Pems, dir: string, role: 'server' | 'client')
   const parse = <T>(name: string, description: string, make: () => T): T => {
     try {
       return make();
-    } catch {
+    } catch (error) {
+      if (!isOperationalError(error)) throw error;
       throw tlsConfigError(`${join(dir, name)}: does not contain a valid ${description}`);
     }
   };

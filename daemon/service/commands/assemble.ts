@@ -166,7 +166,7 @@ async function inspectAndTake(
   const writer = { ...created, number: Math.max(created.number, epoch + 1, ousted?.minEpoch ?? 0) };
   // Both steps can wait for a silent host, so they run at the same time.
   const survey = surveyWriters(name, mirrorUuid, forwarding, ousted?.host);
-  survey.catch(() => undefined);
+  void Promise.allSettled([survey]);
   const opened = await openMirror(
     legs,
     { force: true, writer, lostHost: ousted?.host },

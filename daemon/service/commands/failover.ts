@@ -5,9 +5,10 @@
  * The command keeps no state of its own. It asks the remaining hosts what they have, and lets one of
  * them do what is left, so that it can be repeated on any host after an interruption.
  */
+import { ignore, isOperationalError } from '../../../core/base/expected-errors.ts';
 import type { CommandArgs } from '../../../core/control/commands.ts';
 import { formatAdvice } from '../../../core/control/device-text.ts';
-import { ControlError } from '../../../core/control/error.ts';
+import { ControlError, isControlError } from '../../../core/control/error.ts';
 import {
   isLegDeviceName,
   listPeerHosts,
@@ -207,7 +208,8 @@ export async function checkForFailover(
     try {
       const owner = isLegDeviceName(name) ? server.owners.getOwner(name) : null;
       return isOwned(owner) && owner.isPeer === true && owner.host === host;
-    } catch {
+    } catch (error) {
+      if (!isOperationalError(error)) throw error;
       // An unreadable owner must not stop the other volumes. The failover of this one reports the error.
       return true;
     }
@@ -310,7 +312,7 @@ async function dropHost({ manager }: Services, device: Device, host: string): Pr
     }
     // This only saves the wait for the leg timeout, after which `confirmFenced` finds the same loss.
     for (const { leg } of lost)
-      await runner.call('report-host-lost', { leg }).catch(() => undefined);
+      await runner.call('report-host-lost', { leg }).catch(ignore(isControlError));
     const { waitsFor } = await legManager.confirmFenced(lost.map(({ leg }) => leg));
     void standings.report();
     if (waitsFor.length > 0) {

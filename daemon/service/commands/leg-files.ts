@@ -5,6 +5,7 @@
 import { stat, statfs } from 'node:fs/promises';
 import { dirname, join } from 'node:path';
 
+import { fallBackOn, isSystemError } from '../../../core/base/expected-errors.ts';
 import { formatBytes, sectorsFloor } from '../../../core/base/units.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { isLegDeviceName, toLegDeviceName } from '../../../core/control/leg-name.ts';
@@ -90,7 +91,9 @@ async function provideDirectory({ devices }: DeviceManager, isReplacement: boole
 
 /** Returns true if `path` is on another filesystem than its parent, which is false for the root directory. */
 async function isMountPoint(path: string): Promise<boolean> {
-  const found = await Promise.all([stat(path), stat(`${path}/..`)]).catch(() => null);
+  const found = await Promise.all([stat(path), stat(`${path}/..`)]).catch(
+    fallBackOn(isSystemError, null),
+  );
   return found !== null && found[0].dev !== found[1].dev;
 }
 

@@ -1,5 +1,6 @@
 // Dispatches the requests of other hosts (devices/peers/messages.ts).
-import { ControlError, isSystemError } from '../../../core/control/error.ts';
+import { isSystemError } from '../../../core/base/expected-errors.ts';
+import { ControlError } from '../../../core/control/error.ts';
 import {
   decodeRequest,
   encodeMessage,

@@ -8,6 +8,7 @@
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 
+import { fallBackOn } from '../../../core/base/expected-errors.ts';
 import {
   isCommand,
   isPublicCommand,
@@ -118,7 +119,7 @@ export async function runRelayedCommand(
   const parsed = await Promise.resolve()
     .then(() => parseCommand(command, args))
     // A newer host can send an argument that this version does not know.
-    .catch(() => null);
+    .catch(fallBackOn(['bad-request'], null));
   const names = parsed?.isRelayed === true ? listNames(parsed.args) : [];
   if (names[0] !== name) throw declined;
   await manager.starting.waitFor((one) => names.includes(one.name), signal);

@@ -1,5 +1,7 @@
 // The commands that report on the devices or wait for them, and change nothing.
+import { fallBackOn } from '../../../core/base/expected-errors.ts';
 import type { CommandArgs, CommandResults } from '../../../core/control/commands.ts';
+import { isControlError } from '../../../core/control/error.ts';
 import { isRedundant, withoutLegDevices } from '../../../core/control/redundancy.ts';
 import type { DeviceDetails } from '../../../core/control/status.ts';
 import { VERSION, PROTOCOL_VERSION } from '../../../core/control/version.ts';
@@ -65,9 +67,11 @@ async function overview(
     const [status] = await manager.status(name, MAP_CELLS);
     const [{ events }, lastHour, stores] = await Promise.all([
       manager.eventsSince(0, name, 0, signal),
-      history.getReport(name).catch(() => null),
+      history.getReport(name).catch(fallBackOn(isControlError, null)),
       // Listing the snapshots would wait until the store has been loaded.
-      status?.state === 'starting' ? null : listSnapshots(manager, name, signal).catch(() => null),
+      status?.state === 'starting'
+        ? null
+        : listSnapshots(manager, name, signal).catch(fallBackOn(isControlError, null)),
     ]);
     const map = status?.regionMap ?? null;
     const checkpoints =

@@ -1,5 +1,6 @@
 // Implements `dmio set`, which changes the options (core/control/options.ts) of a running device.
-import { ControlError } from '../../../core/control/error.ts';
+import { ignore } from '../../../core/base/expected-errors.ts';
+import { ControlError, isControlError } from '../../../core/control/error.ts';
 import {
   checkOptions,
   listGivenOptions,
@@ -73,8 +74,8 @@ async function setOptions(device: Device, changes: GivenOptions): Promise<void> 
     if (needsCommit) await runner.call('wait-for-commit', null);
   } catch (error) {
     device.definition = before;
-    await runner.call('set-options', restored).catch(() => undefined);
-    await recordWriter.replace(before).catch(() => undefined);
+    await runner.call('set-options', restored).catch(ignore(isControlError));
+    await recordWriter.replace(before).catch(ignore(isControlError));
     throw error;
   }
 }

@@ -5,9 +5,10 @@
  * Both commands keep no state of their own. They ask the hosts what exists, and do what is left, so
  * that the same command continues after an interruption.
  */
+import { ignore } from '../../../core/base/expected-errors.ts';
 import { formatBytes, sectorsCeil, sectorsToBytes } from '../../../core/base/units.ts';
 import type { CommandArgs, CommandResults } from '../../../core/control/commands.ts';
-import { ControlError } from '../../../core/control/error.ts';
+import { ControlError, isControlError } from '../../../core/control/error.ts';
 import { toLegDeviceName } from '../../../core/control/leg-name.ts';
 import { validateDeviceName } from '../../../core/control/name.ts';
 import { chooseStoreBytes } from '../../../core/control/snapshots.ts';
@@ -135,7 +136,9 @@ async function createMirror(
   } catch (error) {
     // A leg that stays behind is blank, so that the next attempt uses it.
     for (const { host } of files.filter(({ isCreated }) => isCreated))
-      await ask({ host, name }, { action: 'leg-delete' }, CHANGE_TIMEOUT).catch(() => undefined);
+      await ask({ host, name }, { action: 'leg-delete' }, CHANGE_TIMEOUT).catch(
+        ignore(isControlError),
+      );
     throw error;
   }
 }

@@ -87,7 +87,8 @@ function isToml(text: string): boolean {
   try {
     parseTOML(text, { tomlVersion: '1.0' });
     return true;
-  } catch {
+  } catch (error) {
+    if (!(error instanceof ParseError)) throw error;
     return false;
   }
 }

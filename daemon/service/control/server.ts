@@ -7,8 +7,9 @@
 import { setMaxListeners } from 'node:events';
 import { createServer } from 'node:net';
 import type { Server, Socket } from 'node:net';
+import { isSystemError } from '../../../core/base/expected-errors.ts';
 import type { Log } from '../../../core/base/ports.ts';
-import { isSystemError, ControlError } from '../../../core/control/error.ts';
+import { ControlError } from '../../../core/control/error.ts';
 import {
   extractRequestId,
   MAX_REQUEST_BYTES,

@@ -53,7 +53,7 @@ const LAYERS: Readonly<Record<string, LayerRule>> = {
  * The directories that may import koffi, the library through which the daemon makes system calls.
  */
 const KOFFI_DIRS = ['daemon/host/os/', 'daemon/host/data-path/', 'test/'];
-/** The modules of daemon/ that cli/ and kubernetes/ may import too. They import only Node.js. */
+/** The modules of daemon/ that cli/ and kubernetes/ may import too. They import only Node.js and core/base. */
 const SHARED_MODULES = [
   'daemon/host/os/mounts.ts',
   'daemon/host/os/programs.ts',
@@ -189,8 +189,8 @@ function findViolations(file: SourceFile): readonly string[] {
  * - Only tests may use a computed specifier or import the package `dmiod` by name.
  * - Only KOFFI_DIRS may import koffi.
  * - In the product, only daemon/host/os/programs.ts may import node:child_process.
- * - The CLI and the CSI driver may import SHARED_MODULES, which may import no other file, and also
- *   LEG_PATH_MODULE and PLATFORM_MODULE.
+ * - The CLI and the CSI driver may import SHARED_MODULES, which may import only Node.js and
+ *   core/base, and also LEG_PATH_MODULE and PLATFORM_MODULE.
  * - The CSI driver may import the client of the control socket.
  * - The dynamic imports in DYNAMIC_IMPORT_EXCEPTIONS are allowed, as are those of cli/local by the CLI.
  */
@@ -200,7 +200,8 @@ function isAllowed(path: string, from: string, rule: LayerRule, imported: Import
   if (specifier === 'koffi') return KOFFI_DIRS.some((dir) => path.startsWith(dir));
   if (specifier === 'node:child_process')
     return from === 'test' || path === 'daemon/host/os/programs.ts';
-  if (SHARED_MODULES.includes(path)) return specifier.startsWith('node:');
+  if (SHARED_MODULES.includes(path))
+    return specifier.startsWith('node:') || specifier.includes('/core/base/');
   // Importing the package by its own name would bypass the layer rules.
   if (specifier === 'dmiod' || specifier.startsWith('dmiod/')) return from === 'test';
   if (!specifier.startsWith('.')) return matchesAny(rule.packages, specifier);
