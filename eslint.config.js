@@ -10,6 +10,7 @@ import { defineConfig, globalIgnores } from 'eslint/config';
 import tseslint from 'typescript-eslint';
 
 import {
+  blindCatchSyntax,
   blockingSyntax,
   coreRules,
   HOT_FILES,
@@ -111,6 +112,7 @@ export default defineConfig(
     files: ['{core,daemon,cli,kubernetes}/**/*.{ts,tsx}'],
     plugins: { jsdoc },
     rules: {
+      'no-restricted-syntax': ['error', blindCatchSyntax],
       // A short function is exempt, because its name and types often say everything.
       'jsdoc/require-jsdoc': [
         'error',
@@ -137,11 +139,14 @@ export default defineConfig(
   },
   { files: ['core/**/*.ts'], rules: coreRules },
   legPathConfig,
-  { files: LEG_FILES, rules: { 'no-restricted-syntax': ['error', blockingSyntax] } },
+  {
+    files: LEG_FILES,
+    rules: { 'no-restricted-syntax': ['error', blindCatchSyntax, blockingSyntax] },
+  },
   {
     files: HOT_FILES,
     rules: {
-      'no-restricted-syntax': ['error', blockingSyntax, ...hotSyntax()],
+      'no-restricted-syntax': ['error', blindCatchSyntax, blockingSyntax, ...hotSyntax()],
       // With noUncheckedIndexedAccess, every typed-array read needs `!` or a run-time check. Only
       // hot files may use `!`.
       '@typescript-eslint/no-non-null-assertion': 'off',
@@ -150,6 +155,12 @@ export default defineConfig(
   {
     // These files call `target.map(bio)`, which is not Array.prototype.map.
     files: ['core/target/{linear,suspendable}.ts'],
-    rules: { 'no-restricted-syntax': ['error', ...hotSyntax('subarray|slice|filter|bind')] },
+    rules: {
+      'no-restricted-syntax': [
+        'error',
+        blindCatchSyntax,
+        ...hotSyntax('subarray|slice|filter|bind'),
+      ],
+    },
   },
 );

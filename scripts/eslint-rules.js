@@ -91,6 +91,15 @@ export const blockingSyntax = {
   message: 'A leg can hang: use an asynchronous call, or explain why this call cannot block.',
 };
 
+/** The `no-restricted-syntax` entry for the whole product, which bans handlers that cannot see their error. */
+export const blindCatchSyntax = {
+  selector:
+    'CatchClause[param=null], ' +
+    'CallExpression[callee.property.name="catch"] > :function[params.length=0], ' +
+    'CallExpression[callee.property.name="then"] > :function[params.length=0]:nth-child(2)',
+  message: 'Name the errors that this handler expects. See core/base/expected-errors.ts.',
+};
+
 /** The functions of node:fs that open, create, change or delete a file by its path. */
 const PATH_CALLS = [
   ...['open', 'createReadStream', 'createWriteStream', 'writeFile', 'appendFile', 'truncate'],

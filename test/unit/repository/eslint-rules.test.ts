@@ -15,6 +15,7 @@ import { ROOT } from '../../support/root.ts';
 
 interface EslintConfigModule {
   readonly HOT_FILES: readonly string[];
+  readonly blindCatchSyntax: object;
   readonly coreRules: Linter.RulesRecord;
   readonly legPathConfig: { readonly rules: Linter.RulesRecord };
   /**
@@ -120,4 +121,17 @@ it.each([
   'fs.promises.truncate(path);',
 ])('the rules for the paths of legs reject %s', (code) => {
   expect(countLintErrors(code, eslintConfig.legPathConfig.rules)).toBeGreaterThan(0);
+});
+
+describe('the rule for catch handlers', () => {
+  const rules: Linter.RulesRecord = {
+    'no-restricted-syntax': ['error', eslintConfig.blindCatchSyntax],
+  };
+
+  it.each(['try { f(); } catch {}', 'p.catch(() => null);', 'p.then(f, () => null);'])(
+    'rejects %s',
+    (code) => {
+      expect(countLintErrors(code, rules)).toBe(1);
+    },
+  );
 });
