@@ -1,6 +1,7 @@
 // A running device in the control thread, which ties together its export, runner, open legs and record.
+import { fallBackOn, ignore } from '../../core/base/expected-errors.ts';
 import type { Log } from '../../core/base/ports.ts';
-import { ControlError } from '../../core/control/error.ts';
+import { ControlError, isControlError } from '../../core/control/error.ts';
 import { isLegUri, isPeerLeg, listPeerHosts } from '../../core/control/leg-name.ts';
 import { resolveLegTimeoutMs } from '../../core/control/leg-timeout.ts';
 import type {
@@ -120,7 +121,7 @@ export class Device {
     if (currentLegs.stateFile !== null) currentLegs.stateFile.timeouts = currentLegs.timeouts;
     // The call fails if the device has already stopped.
     currentLegs.onTakenOver = (leg, why) =>
-      void runner.call('report-leg-taken-over', { leg, why }).catch(() => undefined);
+      void runner.call('report-leg-taken-over', { leg, why }).catch(ignore(isControlError));
     this.legManager = new LegManager({
       name,
       mirrorUuid: this.definition.mirrorUuid,
@@ -235,7 +236,7 @@ export class Device {
    */
   async releaseBackupSnapshot(id: string): Promise<void> {
     const args = { ref: id, keepBookmark: true, force: true, onlySnapshot: true };
-    await this.runner.call('snapshot-remove', args).catch(() => undefined);
+    await this.runner.call('snapshot-remove', args).catch(ignore(isControlError));
   }
 
   /** The number of NBD connections to the device, including those to `DEVICE@...`. */
@@ -456,7 +457,7 @@ export class Device {
     await this.exported.beginShutdown();
     const errno = await this.runner.drainAndStop();
     // The call fails if the I/O thread has died.
-    await this.stateFile?.updateCopy().catch(() => undefined);
+    await this.stateFile?.updateCopy().catch(ignore(isControlError));
     const isExempt = this.currentLegs.isReadOnly || this.state.kind === 'taken-over';
     return isExempt ? undefined : describeShutdownError(errno);
   }
@@ -468,7 +469,9 @@ export class Device {
    */
   async releaseIdleLegs(): Promise<void> {
     // The call fails if the I/O thread has died, and the legs are then idle.
-    const busy = await this.runner.call('list-busy-legs', null).catch(() => []);
+    const busy = await this.runner
+      .call('list-busy-legs', null)
+      .catch(fallBackOn(isControlError, []));
     if (busy.length === 0) return;
     await saveWriteStamps(this.currentLegs, this.recordWriter, busy);
     await this.currentLegs.closeAllExcept(busy);

@@ -5,6 +5,8 @@
  * state cache (state/cache.ts), so that a restarted daemon still refuses a stale leg. The cache then calls `catchUp`
  * until the file is current again, even if the mirror is idle.
  */
+import { ignore } from '../../core/base/expected-errors.ts';
+import { isControlError } from '../../core/control/error.ts';
 import type { CommonSuperblock } from '../../core/mirror/format/superblock.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
 import type { Runner } from '../engine/running-device/runner.ts';
@@ -36,8 +38,10 @@ export class StateFileKeeper {
   check(): void {
     if (this.isStopped) return;
     // The calls fail if the mirror has stopped.
-    const committed = this.mirror.runner.call('wait-for-commit', null).catch(() => undefined);
-    committed.then(() => (this.isStopped ? null : this.updateCopy())).catch(() => undefined);
+    const committed = this.mirror.runner
+      .call('wait-for-commit', null)
+      .catch(ignore(isControlError));
+    committed.then(() => (this.isStopped ? null : this.updateCopy())).catch(ignore(isControlError));
   }
 
   /** Stops the attempts to catch up. `updateCopy` still works. */
@@ -57,7 +61,7 @@ export class StateFileKeeper {
     currentLegs.stateFile = null;
     // The file is closed when its writes have ended. The call fails if the mirror has stopped.
     const released = runner.call('release-state-file', null);
-    released.then(() => stateFile?.close()).catch(() => undefined);
+    released.then(() => stateFile?.close()).catch(ignore(isControlError));
   }
 
   /** Updates the copy of the state file. Returns the superblock that the file lacks, or null. */

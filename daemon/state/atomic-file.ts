@@ -3,6 +3,7 @@
 import { constants } from 'node:fs';
 import { mkdir, open, rename, rm, stat, unlink, writeFile } from 'node:fs/promises';
 import { basename, dirname, join } from 'node:path';
+import { getErrorCode, ignore, isSystemError } from '../../core/base/expected-errors.ts';
 
 export const TEMPORARY_SUFFIX = '.tmp';
 /**
@@ -55,16 +56,17 @@ export class AtomicFile {
     const bytes = Buffer.from(text);
     try {
       await writeAndSync(temporary, bytes).catch(async (error: unknown) => {
-        if ((error as NodeJS.ErrnoException).code !== 'ENOENT') throw error;
+        if (getErrorCode(error) !== 'ENOENT') throw error;
         await makeDirDurably(dirname(this.path));
         await writeAndSync(temporary, bytes);
       });
     } catch (error) {
-      const { code } = error as NodeJS.ErrnoException;
+      const code = getErrorCode(error);
       if (code !== 'ENOSPC' && code !== 'EDQUOT') throw error;
       this.spareBytes = 0;
-      await rename(this.sparePath, temporary).catch(() => {
-        throw error;
+      // Without a spare file, the lack of space is the error to report.
+      await rename(this.sparePath, temporary).catch((renameError: unknown) => {
+        throw getErrorCode(renameError) === 'ENOENT' ? error : renameError;
       });
       await writeAndSync(temporary, bytes);
     }
@@ -83,9 +85,9 @@ export class AtomicFile {
       await mkdir(dirname(spare), { recursive: true, mode: 0o700 });
       await writeAndSync(spare, Buffer.alloc(bytes));
       this.spareBytes = bytes;
-    } catch {
-      // Ignore a failure to write the spare file, because the file is optional and the next
-      // `replace` tries again.
+    } catch (error) {
+      // The spare file is optional, and the next `replace` tries again.
+      if (!isSystemError(error)) throw error;
     }
   }
 }
@@ -116,7 +118,7 @@ export async function replaceWithoutSync(path: string, bytes: Buffer | null): Pr
  * @throws the error from the filesystem, including ENOENT if the file does not exist
  */
 export async function removeFileDurably(path: string, spareName?: string): Promise<void> {
-  await unlink(getSparePath(path, spareName)).catch(() => undefined);
+  await unlink(getSparePath(path, spareName)).catch(ignore(isSystemError));
   // A missing file needs the sync too, because an earlier removal may have failed at that step.
   await unlink(path).finally(() => syncDir(dirname(path)));
 }
@@ -146,9 +148,7 @@ async function writeAndSync(path: string, bytes: Buffer): Promise<void> {
 export async function makeDirDurably(path: string): Promise<void> {
   if (!(await isAbsent(path))) return;
   await makeDirDurably(dirname(path));
-  await mkdir(path, 0o700).catch((error: unknown) => {
-    if ((error as NodeJS.ErrnoException).code !== 'EEXIST') throw error;
-  });
+  await mkdir(path, 0o700).catch(ignore(['EEXIST']));
   await syncDir(dirname(path));
 }
 
@@ -156,7 +156,7 @@ export async function makeDirDurably(path: string): Promise<void> {
 export function isAbsent(path: string): Promise<boolean> {
   return stat(path).then(
     () => false,
-    (error: unknown) => (error as NodeJS.ErrnoException).code === 'ENOENT',
+    (error: unknown) => getErrorCode(error) === 'ENOENT',
   );
 }
 

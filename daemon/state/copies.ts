@@ -14,10 +14,11 @@ import { readdirSync, readFileSync, rmSync } from 'node:fs';
 import { basename, dirname, join, relative } from 'node:path';
 import * as z from 'zod';
 import { assert } from '../../core/base/assert.ts';
+import { isSystemError } from '../../core/base/expected-errors.ts';
 import { parseJson } from '../../core/control/reply.ts';
 import { makeDirectory } from '../host/os/filesystem.ts';
 import { writeVolatileJson } from '../host/os/state-reader.ts';
-import { getErrorCode, isDiskError, isSystemError } from '../host/os/system-error.ts';
+import { getErrorCode, isDiskError } from '../host/os/system-error.ts';
 import { tryReadDir, tryReadFile } from '../host/os/try-read.ts';
 
 /** Stands for the version of a file that has not been read, or that cannot be read. */

@@ -6,6 +6,7 @@ import { closeSync, constants, existsSync, openSync, readdirSync, unlinkSync } f
 import { access, utimes } from 'node:fs/promises';
 import { dirname, join } from 'node:path';
 import { ERRNO, errnoName, toErrno } from '../../core/base/errno.ts';
+import { ignore, isSystemError } from '../../core/base/expected-errors.ts';
 import type { Log } from '../../core/base/ports.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type { LegRecord } from '../../core/mirror/superblock/update.ts';
@@ -13,7 +14,7 @@ import { describeExitedLockOwner } from '../host/files/holder.ts';
 import { makeDirectory } from '../host/os/filesystem.ts';
 import { readState } from '../host/os/state-reader.ts';
 import { LOCK, systemCalls, type SystemCalls } from '../host/os/syscalls.ts';
-import { describeError, fallBackOn, isDiskError, isSystemError } from '../host/os/system-error.ts';
+import { describeError, isDiskError } from '../host/os/system-error.ts';
 import { TEMPORARY_SUFFIX, syncDir } from './atomic-file.ts';
 import { StateCache } from './cache.ts';
 import { ClientFile } from './client-file.ts';
@@ -256,7 +257,7 @@ export class StateStore {
     this.setFile(name, null);
     // A record that is still there needs its state file (rule 4). The next start of the daemon deletes a leftover one.
     if (this.cache.isWritten(path))
-      await this.stateFiles.remove(definition?.mirrorUuid ?? null).catch(fallBackOn(['io'], null));
+      await this.stateFiles.remove(definition?.mirrorUuid ?? null).catch(ignore(['io']));
   }
 
   /** Releases the lock, so that another daemon can use the directory. */

@@ -240,8 +240,9 @@ describe('without the nbd kernel driver', () => {
     };
     const names =
       'node,native calls,kernel,nbd module,nbd-client,jq,blkid,privileges,I/O flusher,io_uring,open files,locked memory,systemd,memory protection,error recovery,daemon';
-    // The udev and LVM checks depend on what is installed. test/system/vm-extra/host.test.ts covers them.
-    const common = checks.filter(({ name }) => !['udev rules', 'LVM'].includes(name));
+    // These checks depend on the kernel and on what is installed. The guests in test/system cover them.
+    const optional = ['watermark boost', 'monitor', 'udev rules', 'LVM'];
+    const common = checks.filter(({ name }) => !optional.includes(name));
     expect(common.map(({ name }) => name).join()).toBe(names);
     for (const { verdict, finding, remedy } of checks) {
       expect(['ok', 'warn', 'bad']).toContain(verdict);

@@ -3,7 +3,8 @@
  * shares, and keeps the list of legs in the device record current.
  */
 
-import { ControlError } from '../../../core/control/error.ts';
+import { fallBackOn } from '../../../core/base/expected-errors.ts';
+import { ControlError, isControlError } from '../../../core/control/error.ts';
 import type { TargetEnvironment } from '../../../core/target/target.ts';
 import type { OpenLegs } from '../../legs/open-legs.ts';
 import type { Runner } from '../../engine/running-device/runner.ts';
@@ -73,7 +74,7 @@ export class PersistedLegList {
 
   /** Saves the mirror's current legs. Does nothing if the mirror has stopped. */
   async refresh(): Promise<void> {
-    const legs = await this.currentLegs().catch(() => null);
+    const legs = await this.currentLegs().catch(fallBackOn(isControlError, null));
     if (legs !== null) await this.recordWriter.save({ legs });
   }
 

@@ -6,8 +6,13 @@
 import { appendFile } from 'node:fs/promises';
 import * as z from 'zod';
 import { escapeControlChars } from '../../../core/base/control-chars.ts';
+import {
+  fallBackOn,
+  isSystemError,
+  isOperationalError,
+} from '../../../core/base/expected-errors.ts';
+import { parseJson } from '../../../core/control/reply.ts';
 import type { EventsReport, EventStatus } from '../../../core/control/status.ts';
-import { fallBackOn, isSystemError } from '../../host/os/system-error.ts';
 import { SerialQueue } from '../../host/os/timing.ts';
 import { StateCache } from '../../state/cache.ts';
 
@@ -158,15 +163,12 @@ function readEventFile(file: string, cache: StateCache): EventStatus[] {
   let text = '';
   try {
     text = cache.load(file).toString();
-  } catch {
+  } catch (error) {
     // An unreadable file must not prevent the daemon from starting.
+    if (!isOperationalError(error)) throw error;
   }
-  const events = text.split('\n').flatMap((line) => {
-    try {
-      return [storedEvent.parse(JSON.parse(line))];
-    } catch {
-      return [];
-    }
-  });
+  const events = text
+    .split('\n')
+    .flatMap((line) => storedEvent.safeParse(parseJson(line)).data ?? []);
   return events.slice(-MAX_EVENTS);
 }
