@@ -31,8 +31,6 @@ export type { DmIoSyncResult } from './dm-io/wait.ts';
 
 // The interface of current kernels: `dm_io()`, with explicit requests and clients.
 export { dmIo, DmIoCall } from './dm-io/io.ts';
-// The earlier name of `DmIoCall`, which programs for 1.0.0-rc.1 import.
-export { DmIoCall as DmIoRequest } from './dm-io/io.ts';
 export type { DmIoReturn } from './dm-io/io.ts';
 export { DmIoClient } from './dm-io/client.ts';
 export type { DmIoOwner } from './dm-io/request.ts';

@@ -155,15 +155,6 @@ export function parseSizeOption(text: string): number {
   return bytes;
 }
 
-/**
- * Returns a hidden `--force` that stands for `--accept-data-loss`. It keeps scripts working with the
- * commands in which that was the only meaning of `--force` in 1.0.0-rc.1. Elsewhere, `--force`
- * permits overwriting or interrupting, and never accepts damaged or outdated data.
- */
-export function createForceAlias(): Option {
-  return new Option('--force').hideHelp().implies({ acceptDataLoss: true });
-}
-
 /** Returns the `--epoch` option of `dmio create` and `dmio assemble`. */
 export function createEpochOption(): Option {
   const help = reflow(`

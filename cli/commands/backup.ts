@@ -9,12 +9,7 @@ import { ControlError } from '../../core/control/error.ts';
 import { splitSnapshotName } from '../../core/control/name.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
-import {
-  CommandContext,
-  parseSocketOption,
-  createForceAlias,
-  withExample,
-} from '../client/context.ts';
+import { CommandContext, parseSocketOption, withExample } from '../client/context.ts';
 import { checkServedHere } from '../client/checkpoints.ts';
 import { formatBackup, formatBackupList } from '../format/transfers.ts';
 import { addRetentionOptions } from './snapshot-options.ts';
@@ -71,7 +66,6 @@ export function addBackup(program: Command): void {
       '--accept-data-loss',
       'skip and list corrupt or unreadable ranges, and mark the image as incomplete',
     )
-    .addOption(createForceAlias())
     .option(
       '--compare-every <TIME>',
       'act like --compare if the last comparison is at least this old, such as 30d',

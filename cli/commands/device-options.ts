@@ -2,7 +2,7 @@
  * The command-line flags that `dmio create`, `assemble` and `set` share. The flags of the
  * device options derive from the declarations in core/control/options.ts.
  */
-import { InvalidArgumentError, Option, type Command } from 'commander';
+import { Option, type Command } from 'commander';
 import { OPTION_LIST, parseOptions, type GivenOptions } from '../../core/control/options.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { collectLegsOption, parseSizeOption, resolveLegPath } from '../client/context.ts';
@@ -45,23 +45,12 @@ export function addLayoutFlags(command: Command): void {
 /** Adds the flags that say how the legs of a new or existing device are used. */
 export function addLegFlags(command: Command): void {
   command
-    .addOption(new Option('--metadata <LOCATION>').argParser(checkMetadataFlag).hideHelp())
     .option(
       '--write-mostly <LEG...>',
       'read from these legs only if no other leg can serve the read',
       collectLegsOption,
     )
     .option('--read-only', 'export the device read-only, and never write to the legs');
-}
-
-/** Accepts `--metadata internal`, which has no effect, so that scripts for 1.0.0-rc.1 keep working. */
-function checkMetadataFlag(location: string): string {
-  if (location === 'internal') return location;
-  throw new InvalidArgumentError(
-    location.startsWith('external:')
-      ? 'External metadata is no longer supported. Omit --metadata. To migrate data that leaves no space for the metadata, create a mirror on other legs, and copy the data to it.'
-      : 'The only location is "internal". Omit --metadata.',
-  );
 }
 
 export function toLegArgs({ writeMostly, readOnly }: LegFlags) {

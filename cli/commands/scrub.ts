@@ -10,12 +10,7 @@ import { ControlError } from '../../core/control/error.ts';
 import { getHealthyLegs } from '../../core/control/redundancy.ts';
 import type { DeviceStatus, ScrubReport } from '../../core/control/status.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import {
-  resolveLegPath,
-  CommandContext,
-  createForceAlias,
-  withExample,
-} from '../client/context.ts';
+import { resolveLegPath, CommandContext, withExample } from '../client/context.ts';
 import { formatAdvice } from '../../core/control/device-text.ts';
 import { formatScrubReport, formatScrubProgress } from '../format/scrub-resync.ts';
 import { shouldShowProgress } from '../terminal/progress.ts';
@@ -80,7 +75,6 @@ export function addScrub(program: Command): void {
       '--accept-data-loss',
       'with --from, accept the blocks that match their checksums on no leg',
     )
-    .addOption(createForceAlias())
     .option('--due', 'without NAME, skip the mirrors that completed a scrub in the last 30 days')
     .option('--stop', 'stop the running scrub; the next scrub continues from the same position')
     .option('--restart', 'start from the beginning instead of continuing a stopped scrub')

@@ -19,7 +19,7 @@ import {
   type SnapshotRemoveReport,
 } from '../../core/control/snapshots.ts';
 import { findCheckpoint, type Target } from '../client/checkpoints.ts';
-import { CommandContext, createForceAlias, withExample } from '../client/context.ts';
+import { CommandContext, withExample } from '../client/context.ts';
 import {
   formatBorgMap,
   formatDiff,
@@ -359,8 +359,7 @@ function addSnapshotRollback(parent: Command): void {
     .option(
       '--accept-data-loss',
       'skip the parts of the snapshot that cannot be read, and list them',
-    )
-    .addOption(createForceAlias());
+    );
   withExample(command, 'dmio snapshot rollback data@before-upgrade');
   command.action(async (target: string, options: RollbackOptions) => {
     const context = new CommandContext(command);

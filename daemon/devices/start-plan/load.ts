@@ -251,7 +251,7 @@ async function planFromRecord(
  * Plans the start of a mirror from the metadata of the legs that an operator has named, without the
  * verdicts of `planTrustedLegs`. Call this through `OpenLegs.readFromUsableLegs`.
  * @param force exclude a leg that does not belong to the mirror, instead of refusing that leg
- * @param limitsMemory refuse metadata that needs too much memory. As in 1.0.0-rc.1, `force` lifts that limit too.
+ * @param limitsMemory refuse metadata that needs too much memory. By default, `force` lifts that limit.
  * @param record the mirror's device record, against which superblocks on the legs are checked, or null
  * @throws ControlError with code `no-leg`, `bad-leg` or `would-lose-data`
  */
