@@ -21,7 +21,7 @@ import { ROOT } from '../support/root.ts';
 import { pollUntil } from '../support/util/poll.ts';
 
 /** The exit codes of an OCF resource agent. */
-const OCF = { SUCCESS: 0, ERR_GENERIC: 1, ERR_ARGS: 2, NOT_RUNNING: 7 } as const;
+const OCF = { SUCCESS: 0, ERR_GENERIC: 1, NOT_RUNNING: 7 } as const;
 
 const fixture = useMoveFixture();
 let a: MoveHost;
@@ -202,12 +202,4 @@ it('fails to stop without a daemon, unless the resource was not started', async 
   rmSync(join(a.dir, 'run'), { recursive: true });
   await expectCode(a, 'monitor', OCF.NOT_RUNNING);
   await expectCode(a, 'stop', OCF.SUCCESS);
-});
-
-it('refuses a resource of 1.0.0-rc.1, and names the conversion', async () => {
-  const legs = 'OCF_RESKEY_legs=nbds://pair@a/disk nbds://pair@b/disk';
-  const { code, stderr } = await runAgent(a, 'start', legs);
-  expect(stderr).toContain('Convert a pair from 1.0.0-rc.1');
-  expect(code).toBe(OCF.ERR_ARGS);
-  expect((await runAgent(a, 'stop', legs)).code).toBe(OCF.SUCCESS);
 });

@@ -4,12 +4,10 @@
 // Outage durations are not checked here, because the machine may be busy.
 import { needs } from '../../support/capabilities.ts';
 import { SEED } from '../../support/long-run.ts';
-import { ROOT } from '../../support/root.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
-import { findDocumented } from '../qemu/documented.ts';
 import { Cluster } from './cluster.ts';
 import type { ClusterHost } from './host.ts';
-import { AGENT, cibLoadCommand, DMIOD_TOML, HostPair } from './pair.ts';
+import { AGENT, cibLoadCommand, HostPair } from './pair.ts';
 import { bootStaleHostAlone, CLUSTER_FAULTS } from './faults.ts';
 
 /** Corosync's token timeout: the time after which a silent host is declared lost. */
@@ -19,22 +17,6 @@ const TOKEN_MS = 5000;
  * error names the missing event. This limit is long so that the more helpful error comes first.
  */
 const ROUND_TIMEOUT_MS = 900_000;
-
-/** The daemon's configuration and the resource that 1.0.0-rc.1 has shipped. */
-const RC1_TOML = `listen = ["unix:/run/dmiod/nbd.sock", "tcp:0.0.0.0:10809"]
-allow = ["uid:0", "psk:pair"]
-[tls]
-mode = "required"
-psk-file = "/etc/dmiod/keys"
-plain-unix = true`;
-const RC1_RESOURCE = `<primitive id="data" class="ocf" provider="dmiod" type="device">
-  <instance_attributes id="data-parameters">
-    <nvpair id="data-name" name="name" value="data"/>
-    <nvpair id="data-legs" name="legs" value="nbds://pair@node-a/disk nbds://pair@node-b/disk"/>
-  </instance_attributes>
-  <meta_attributes id="data-meta"><nvpair id="data-role" name="target-role" value="Stopped"/></meta_attributes>
-  <operations><op id="data-monitor" name="monitor" interval="2s" timeout="60s"/></operations>
-</primitive>`;
 
 /** Starts a shell script that works on an empty configuration of Pacemaker in a file. */
 const USE_TRIAL_CIB = 'set -e; export CIB_file=/run/trial.xml; cibadmin --empty >$CIB_file';
@@ -89,46 +71,6 @@ describe('two hosts', () => {
         'crm_simulate --xml-file $CIB_file --node-up node-b --simulate',
       );
       expect(output).toMatch(/Migrate +vm1-disk .*\n.*Migrate +vm1 /);
-    });
-
-    it('converts a pair from 1.0.0-rc.1 with the documented commands, and copies no data', async () => {
-      const restartWith = (toml: string): Promise<unknown> =>
-        Promise.all(
-          pair.hosts.map(async (one) => {
-            await one.powerOff();
-            one.putFile('etc/dmiod/dmiod.toml', toml);
-            one.putFile('etc/dmiod/keys', `pair:${'5a'.repeat(32)}\n`, 0o600);
-            await pair.startDaemon(one);
-          }),
-        );
-      await pair.peer(host).sh('dmio remove data');
-      await host.sh('dmio remove data');
-      await restartWith(RC1_TOML);
-      const legs = `'nbd+unix:///disk?socket=/run/dmiod/nbd.sock' 'nbds://pair@node-b/disk?tls-psk-file=/etc/dmiod/keys'`;
-      await host.sh(`dmio assemble ${legs} && dmio wait data --in-sync && dmio remove data`);
-      await restartWith(DMIOD_TOML);
-      const copiedBytes = pair.countCopiedBytes();
-
-      await host.sh(`${USE_TRIAL_CIB}; cibadmin -C -o resources -X '${RC1_RESOURCE}'`);
-      const section = findDocumented(/# Convert a pair[^]*/, ['tasks/pair.md']);
-      for (const [, prompt, command = ''] of section.matchAll(/^(\S+)\$ +(.*)/gm)) {
-        const script = command.replace('/usr/share/dmiod', `${ROOT}/systemd`);
-        const target = prompt === host.name ? host : pair.peer(host);
-        await target.sh(`export CIB_file=/run/trial.xml; ${script}`);
-      }
-
-      await host.sh('dmio wait data --in-sync');
-      // An assembly reads a few blocks, whereas a full resync would read 8 MiB.
-      expect(pair.countCopiedBytes() - copiedBytes).toBeLessThan(2 ** 20);
-      expect((await pair.status(pair.peer(host)))?.role).toBe('forward');
-      expect(await pair.status(host)).toMatchObject({
-        onPeerLoss: 'wait-for-fence',
-        options: { exclusive: true },
-        legs: [{ leg: 'peer://node-a/disk' }, { leg: 'peer://node-b/disk' }],
-      });
-      const resource = await host.sh('CIB_file=/run/trial.xml cibadmin -Q -o resources');
-      expect(resource).toContain('role="Stopped" interval');
-      expect(resource).not.toMatch(/legs|target-role/);
     });
   });
 

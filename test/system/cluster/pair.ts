@@ -47,7 +47,7 @@ function readQdeviceConfig(): string {
 }
 
 /** The configuration of docs/setup/two-hosts.md, with a short delay before a leg is re-added. */
-export const DMIOD_TOML = `re-add-delay = 2\n${findDocumented(/(?<=```toml\n)[^`]*/, ['setup/two-hosts.md'])}`;
+const DMIOD_TOML = `re-add-delay = 2\n${findDocumented(/(?<=```toml\n)[^`]*/, ['setup/two-hosts.md'])}`;
 
 /**
  * A wrapper of `dmio` that logs the time, process group and arguments of each call. The process
@@ -212,9 +212,9 @@ export class HostPair {
 
   /**
    * Returns the number of data bytes beyond UNTOUCHED_OFFSET that were read, written or zeroed on
-   * both disks since `takeCopiedBytes`.
+   * both disks since the last call, and clears the disks' request logs.
    */
-  countCopiedBytes(): number {
+  takeCopiedBytes(): number {
     const requests = /(?:Read|Write|Zero) id=\d+ offset=(0x\w+) count=(0x\w+)/g;
     let bytes = 0;
     for (const host of this.hosts) {
@@ -223,12 +223,6 @@ export class HostPair {
         bytes += Math.max(0, end - Math.max(Number(offset), UNTOUCHED_OFFSET));
       }
     }
-    return bytes;
-  }
-
-  /** Returns `countCopiedBytes`, and clears the disks' request logs. */
-  takeCopiedBytes(): number {
-    const bytes = this.countCopiedBytes();
     for (const host of this.hosts) host.putFile('log/disk.log', '');
     return bytes;
   }
