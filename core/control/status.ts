@@ -182,7 +182,7 @@ export interface DeviceHistory {
     readonly leg: string | null;
     readonly message: string;
   }[];
-  /** The schedules whose last run has failed. Version 1.0.0-rc.1 ignores this key. */
+  /** The schedules whose last run has failed. */
   readonly failedSnapshots?:
     readonly { readonly label: string; readonly message: string }[] | undefined;
 }
@@ -347,8 +347,7 @@ export interface MemoryProtection {
 }
 
 export interface VersionReport {
-  /** Absent if the daemon is 1.0.0-rc.1. */
-  readonly memory?: MemoryProtection;
+  readonly memory: MemoryProtection;
   readonly version: string;
   readonly protocol: number;
   readonly pid: number;

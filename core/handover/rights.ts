@@ -63,7 +63,7 @@ export function decideLocalAccess(facts: ForwarderFacts): 'write' | 'read' | 'as
 /**
  * Returns true if a forwarder's report that it has no clients ends its right. The serving host changes
  * `current` whenever a forwarder connects, because a delayed report must not end a later right.
- * @param reported the value that the forwarder has last seen. 1.0.0-rc.1 sends none.
+ * @param reported the value that the forwarder has last seen, or undefined to end the right unconditionally
  */
 export function mayRelease(current: string, reported: string | undefined): boolean {
   return reported === undefined || reported === current;

@@ -90,7 +90,7 @@ export interface ServerInfo extends Partial<SessionIds> {
    * connection.
    */
   readonly owner?: Owner | null;
-  /** The ID that a dmiod sends in its reply to WRITER. Version 1.0.0-rc.1 sends none. */
+  /** The ID that a dmiod sends in its reply to WRITER. */
   readonly serverId?: string;
 }
 
@@ -389,17 +389,15 @@ export class ClientHandshake {
   private onWriterAccepted(lengthBytes: number): void {
     this.owner = null;
     this.serverId = /^[0-9a-f]{16}/.exec(decodeUtf8(this.buffer, 0, lengthBytes) ?? '')?.[0];
-    // A dmiod without an ID is accepted, because it may have been downgraded to 1.0.0-rc.1.
     const { serverId: expected } = this.discovery;
-    if (expected === undefined || this.serverId === undefined || this.serverId === expected)
-      this.requestStructuredReplies();
+    if (expected === undefined || this.serverId === expected) this.requestStructuredReplies();
     else this.rejectServer(OTHER_SERVER);
   }
 
   private onHandover(lengthBytes: number): void {
     const type = this.replyType;
     if (type === REPLY.HANDOVER) this.handoverAnswer.push(...this.buffer.subarray(0, lengthBytes));
-    else if (type === REPLY.ERR_UNSUP) this.fail('the server is not dmiod, or is an older version');
+    else if (type === REPLY.ERR_UNSUP) this.fail('the server is not dmiod');
     else if (type === REPLY.ERR_TLS_REQD) this.fail(TLS_REQUIRED);
     else if (type !== REPLY.ACK) this.refuseExport(lengthBytes);
     else if (this.currentState === 'PEER') this.onPeerCheck();
@@ -738,7 +736,7 @@ function encodeHandoverRequest(exportName: string, message: Uint8Array): Uint8Ar
 
 /**
  * Returns the data of a HANDOVER option that only the host `peerName` accepts. The request "volume" changes
- * nothing, succeeds for every device name, and is known to 1.0.0-rc.1 (daemon/devices/peers/messages.ts).
+ * nothing, and succeeds for every device name (daemon/devices/peers/messages.ts).
  */
 function encodePeerCheck(exportName: string, peerName: string): Uint8Array {
   const message = JSON.stringify({ to: peerName, request: { action: 'volume' } });

@@ -43,7 +43,6 @@ import {
   type HostState,
   type ServingState,
 } from './peers/messages.ts';
-import { MAX_PEER_ITEMS } from './peers/status.ts';
 import { getHostName, listOtherPeers } from '../nbd/remote/peers.ts';
 import { buildOptions, parseOptions, type GivenOptions } from '../../core/control/options.ts';
 import { withTimeout } from '../host/os/timing.ts';
@@ -72,9 +71,8 @@ export function defineForwarder(name: string, state: ServingState): DeviceDefini
     spec: createForwardSpec(sectorsFloor(sizeBytes)),
     blockBytes,
     readOnly: false,
-    // A peer with version 1.0.0-rc.1 can send a value of `slowLeg` that no longer applies.
     options: {
-      ...listPortableOptions(parseOptions({ ...state.options, slowLeg: undefined })),
+      ...listPortableOptions(parseOptions(state.options)),
       exclusive: state.exclusive,
     },
     mirrorUuid: null,
@@ -278,10 +276,8 @@ export class Forwarding {
     if (state.host !== record.host) return { action: 'wait' };
     const decision = decideContact({ ...record, id: this.sender.id }, state);
     if (state.role === 'serve') await this.adoptServer(state);
-    else if (decision.action === 'take') {
-      const others = state.keepsWriters ? [] : this.writers.filter(({ id }) => id !== state.id);
-      this.grantedWriters = [...others, ...state.writers].slice(-MAX_PEER_ITEMS);
-    } else if (decision.action === 'follow') {
+    else if (decision.action === 'take') this.grantedWriters = state.writers;
+    else if (decision.action === 'follow') {
       const forward = { ...record, ...decision.pointer, host: state.holderHost };
       await this.save({ ...device.definition, forward });
     }
@@ -292,7 +288,7 @@ export class Forwarding {
     const { name, definition } = this.device;
     this.hasSeenServer = true;
     this.writers = state.writers;
-    this.idleToken = state.idleToken ?? '';
+    this.idleToken = state.idleToken;
     for (const { host } of state.writers) this.lostHosts.delete(host);
     this.host.onServerFound(name);
     const next = { ...definition, ...defineForwarder(name, state) };
@@ -379,9 +375,7 @@ export class Forwarding {
     this.lastAnswerMs = performance.now();
     const problem = await this.onContact(state);
     if (state.role !== 'serve' || problem !== null) return problem;
-    // 1.0.0-rc.1 always ends the right, but answers with the list from before.
-    const isListed =
-      state.idleToken !== undefined && state.writers.some(({ id }) => id === request.id);
+    const isListed = state.writers.some(({ id }) => id === request.id);
     // Waiting clients need a connection next, and a report with an outdated token must be repeated.
     if (isListed ? this.idleToken !== request.idleToken : this.hasWriterLeft) this.wake();
     this.hasWriterLeft &&= isListed;

@@ -75,7 +75,7 @@ export class Heartbeats {
           this.setRun(host, run);
         },
         (error: unknown) => {
-          // A refusal, as from an older dmiod, also shows that the host runs.
+          // A refusal also shows that the host runs.
           if (!(error instanceof NoAnswerError)) peer.unanswered = 0;
         },
       );

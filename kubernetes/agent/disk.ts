@@ -196,7 +196,7 @@ export class Disk {
         const file = rules.toExportName(volume, leg);
         if (leg.node === this.options.nodeName || !devices.has(file)) continue;
         const published = await this.readPublished(leg.node);
-        // An administrator has deleted that DmiodNode, or its agent was of version 1.0.0-rc.1.
+        // An administrator has deleted that DmiodNode.
         if (!Object.keys(published).some((key) => key.startsWith(COUNT_ANNOTATION))) continue;
         if ((await this.readCount(leg.node)) >= Number(published[toKey(diskId)] ?? Infinity))
           continue;

@@ -27,16 +27,13 @@ export function listProbeTargets(statuses: Statuses, name: string): string[] {
 
 /**
  * Returns the nodes that none of their probers can reach. One success is enough, because an isolated node
- * blames all others. A report about an earlier run of a node does not count, and neither does a prober of
- * version 1.0.0-rc.1, which has no `runId`.
+ * blames all others. A report about an earlier run of a node does not count.
  */
 export function findUnreachableNodes(statuses: Statuses): Set<string> {
   const ring = listRing(statuses).reverse();
   return new Set(
     ring.filter((name, index) => {
-      const probers = listSuccessors(ring, index)
-        .flatMap((prober) => statuses.get(prober) ?? [])
-        .filter(({ runId }) => runId !== '');
+      const probers = listSuccessors(ring, index).flatMap((prober) => statuses.get(prober) ?? []);
       const runId = statuses.get(name)?.runId;
       return probers.length > 0 && probers.every((one) => one.unreachableNodes[name] === runId);
     }),

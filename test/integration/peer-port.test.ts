@@ -137,7 +137,7 @@ it('keeps the credentials of peers and clients apart, even if one of them is bro
   await open(a.leg);
 });
 
-it('presents a single key under the identity that 1.0.0-rc.1 knows', () => {
+it('presents a single key under the identity of the first key', () => {
   expect(selectPresentedKey([OLD_KEY])).toEqual(['dmiod:peer', OLD_KEY]);
 });
 

@@ -101,15 +101,15 @@ it('takes only the state of the volume from the serving host', async () => {
     expect((await report(keys)).conditions).toMatchObject([{ code: 'health-unknown' }]);
   expect((await b.dmio('status')).stdout).toContain('data needs ATTENTION');
 
-  // A newer version has further codes, and 1.0.0-rc.1 has other values.
+  // A newer version has further codes and values.
   const newer = await report({
     conditions: [{ ...CONDITION, code: 'future', health: 'FUTURE', future: 1 }],
-    legs: [{ ...legs[0], cause: { code: 'ejected-as-slow', factor: 9 }, noDiscards: 'future' }],
-    options: { slowLeg: 'eject=4', maxReadErrors: 7, future: 1 },
+    legs: [{ ...legs[0], cause: { code: 'future', factor: 9 }, noDiscards: 'future' }],
+    options: { readPolicy: 'future', maxReadErrors: 7, future: 1 },
   });
   expect(newer).toMatchObject({
     conditions: [{ code: 'future', health: 'ATTENTION', message: 'broken' }],
-    legs: [{ cause: { code: 'ejected-as-slow' } }],
+    legs: [{ cause: { code: 'future' } }],
     options: { maxReadErrors: 7 },
   });
 

@@ -50,7 +50,7 @@ it('treats only the holders of the key as peers, even if others may write', asyn
 it('refuses a request that names an unknown host, a path or an address, or is for another host', async () => {
   const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
   joinPeers(fixture.dir);
-  const give = { action: 'give', id: ID, host: 'b', epoch: 2 ** 50 };
+  const give = { action: 'give', id: ID, host: 'b', hasWriters: false, epoch: 2 ** 50 };
   for (const message of [
     { to: 'a', request: { ...give, legs: [a.leg, b.leg], host: 'x' } },
     { to: 'a', request: { ...give, legs: ['/dev/zero'] } },

@@ -259,8 +259,7 @@ export class Departure {
         throw error;
       });
     // The former owner knows of no move if the destination has just finished it.
-    if (answer !== null && answer.isMoving !== true && owners.getOwner(name)?.id === owner.id)
-      return true;
+    if (answer !== null && !answer.isMoving && owners.getOwner(name)?.id === owner.id) return true;
     owners.withdrawn.delete(name);
     return false;
   }

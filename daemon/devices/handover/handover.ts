@@ -140,7 +140,7 @@ export class Handover implements HandoverService, ForwardingHost {
     name: string,
     request: PeerRequest<'stopping'>,
   ): Promise<PeerAnswer<'stopping'>> {
-    if (request.isShutdown === true) this.peerShutdownsMs.set(request.host, performance.now());
+    if (request.isShutdown) this.peerShutdownsMs.set(request.host, performance.now());
     return { isMoving: !(await letLegLeave(this.manager, name, request)) };
   }
 
@@ -374,7 +374,7 @@ export class Handover implements HandoverService, ForwardingHost {
   }
 
   private checkNotRevoked(name: string, request: PeerRequest<'check' | 'give'>): void {
-    const { id, host, hasWriters = false } = request;
+    const { id, host, hasWriters } = request;
     if (this.manager.server.clients.isRevoked(name, { id, host, hasWriters }))
       throw createRevokedError(name, host);
   }
@@ -508,8 +508,7 @@ export class Handover implements HandoverService, ForwardingHost {
     if (forwarding === null) return;
     const isGranted = await ask(forwarding.target, { action: 'use-admission' }).then(
       (answer) => answer.isGranted,
-      // 1.0.0-rc.1 does not know the request.
-      (error: unknown) => toErrorInfo(error).code === 'unsupported',
+      fallBackOn(isControlError, false),
     );
     if (!isGranted) this.manager.server.clients.endAdmission(name);
   }

@@ -64,7 +64,7 @@ export function isLegMoving(manager: DeviceManager, host: string, name: string):
 export async function letLegLeave(
   manager: DeviceManager,
   name: string,
-  { host, cannotMark = false }: Pick<PeerRequest<'stopping'>, 'host' | 'cannotMark'>,
+  { host, cannotMark }: Pick<PeerRequest<'stopping'>, 'host' | 'cannotMark'>,
 ): Promise<boolean> {
   const isLeg = (path: string): boolean => isExport(path, host, name);
   if (isLegMoving(manager, host, name)) return false;

@@ -40,7 +40,7 @@ const epoch = z.int().positive().lt(UNREACHABLE_WRITER_NUMBER);
 
 const size = z.int().positive().multipleOf(SECTOR_SIZE);
 const sender = { id, host };
-const destination = { ...sender, hasWriters: z.boolean().optional() };
+const destination = { ...sender, hasWriters: z.boolean() };
 const requestSchema = z.discriminatedUnion('action', [
   /** Only asks for the state of the host. */
   z.object({ action: z.literal('identify') }),
@@ -110,9 +110,9 @@ const requestSchema = z.discriminatedUnion('action', [
     action: z.literal('stopping'),
     host,
     /** True if that host cannot store an outdated mark. */
-    cannotMark: z.boolean().optional(),
+    cannotMark: z.boolean(),
     /** True if the whole host is shutting down, and not only its daemon. */
-    isShutdown: z.boolean().optional(),
+    isShutdown: z.boolean(),
   }),
 
   // These manage the parts of a volume (daemon/service/commands/volumes.ts).
@@ -153,7 +153,7 @@ const hostStateSchema = z.discriminatedUnion('role', [
       .refine((bytes) => (bytes & (bytes - 1)) === 0),
     exclusive: z.boolean(),
     /** Changes whenever a forwarder connects (`mayRelease`). */
-    idleToken: text.optional(),
+    idleToken: text,
     // A forwarder keeps a copy of the following, so that it has them after a move or a failover.
     legs,
     /** The options that the superblocks do not store, and that name no leg. */
@@ -174,9 +174,9 @@ const hostStateSchema = z.discriminatedUnion('role', [
     ...hostFields,
     holderId: id,
     holderHost: host,
-    /** Absent in 1.0.0-rc.1, whose grant names no forwarders. */
+    /** Tells 1.0.0-rc.2 that `writers` is the whole list after a grant. Later versions assume that. */
     keepsWriters: z.boolean().optional(),
-    isRevoked: z.boolean().optional(),
+    isRevoked: z.boolean(),
   }),
 ]);
 export type HostState = z.infer<typeof hostStateSchema>;
@@ -211,8 +211,8 @@ const ANSWERS = {
   agree: z.object({ run: id, serial: z.int().nonnegative() }),
   standing: z.object({}),
   mark: z.object({ mark: markSchema }),
-  usable: z.object({ isUsable: z.boolean(), hasContact: z.boolean().optional() }),
-  stopping: z.object({ isMoving: z.boolean().optional() }),
+  usable: z.object({ isUsable: z.boolean(), hasContact: z.boolean() }),
+  stopping: z.object({ isMoving: z.boolean() }),
   volume: z.object({ role: z.enum(['none', 'serve', 'forward']), legs }),
   forward: z.object({}),
   remove: z.object({ warnings: z.array(text).max(MAX_PEER_ITEMS) }),

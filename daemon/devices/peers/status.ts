@@ -3,7 +3,7 @@
  * formatted: texts and lists are bounded, amounts are not negative, and times fit in a `Date`.
  *
  * A newer host may send unknown keys, which are dropped, and unknown codes, which are kept because this
- * host only displays them. A key that was added after 1.0.0-rc.1 must be optional.
+ * host only displays them. A key that was added after 1.0.0-rc.2 must be optional.
  */
 import * as z from 'zod';
 

@@ -243,12 +243,11 @@ async function fenceLostSessions(
   legUri: string,
   uri: NbdUri,
   keys: readonly string[],
-  { owner, serverId }: ServerInfo,
+  { serverId }: ServerInfo,
 ): Promise<void> {
   // If the server has been replaced, the sessions of its predecessor cannot write to this export.
   const isOnOtherServer = (session: LostSession): boolean =>
-    session.serverId !== undefined &&
-    (owner === undefined || (serverId !== undefined && serverId !== session.serverId));
+    session.serverId !== undefined && session.serverId !== serverId;
   const sessions = listLostSessions(keys).filter((session) => !isOnOtherServer(session));
   const results = await Promise.allSettled(
     sessions.map((session) => confirmFence(uri, session, CLOSE_TIMEOUT_MS)),

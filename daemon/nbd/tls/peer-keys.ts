@@ -4,9 +4,9 @@
  * and any two neighboring steps work together.
  *
  * A TLS server must choose the key by the identity that the client sends. A host with several keys
- * therefore sends an identity that is derived from its key. A host with one key sends `FIRST_KEY_IDENTITY`,
- * the only one that 1.0.0-rc.1 knows. That is unambiguous, because the neighbor of [old] starts with the old
- * key, and the neighbor of [new] with the new key.
+ * therefore sends an identity that is derived from its key. A host with one key sends `FIRST_KEY_IDENTITY`.
+ * That is unambiguous, because the neighbor of [old] starts with the old key, and the neighbor of [new]
+ * with the new key.
  */
 import { createHmac } from 'node:crypto';
 

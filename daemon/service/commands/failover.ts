@@ -35,7 +35,7 @@ import {
 import { MAX_PEER_ITEMS } from '../../devices/peers/status.ts';
 import { resumeFailedDevice } from '../../devices/startup/restart.ts';
 import { DeviceQueue } from '../../host/os/device-queue.ts';
-import { describeError, toErrorInfo } from '../../host/os/system-error.ts';
+import { describeError } from '../../host/os/system-error.ts';
 import { getHostName, listOtherPeers, requirePeers } from '../../nbd/remote/peers.ts';
 import { takeFromLostHost } from './assemble.ts';
 import type { Services } from './handler.ts';
@@ -102,14 +102,7 @@ async function surveyPeer(peer: string, host: string): Promise<PeerSurvey> {
   const names: string[] = [];
   for (;;) {
     const request = { action: 'failover-check', host, after: names.at(-1) ?? '' } as const;
-    const answer = await ask(target, request, CHANGE_TIMEOUT).catch((error: unknown) => {
-      if (toErrorInfo(error).code === 'unsupported') return null;
-      throw error;
-    });
-    if (answer === null) {
-      const warning = `${peer} runs an older dmiod, and takes no part. Upgrade it, and repeat the command`;
-      return { peer, isAnswering: false, names: [], warning };
-    }
+    const answer = await ask(target, request, CHANGE_TIMEOUT);
     names.push(...answer.names.filter((name) => name > request.after));
     const isComplete = answer.names.length < MAX_PEER_ITEMS || names.at(-1) === request.after;
     if (answer.isAnswering || isComplete) return { peer, isAnswering: answer.isAnswering, names };

@@ -53,7 +53,7 @@ export function findServer({ devices }: DeviceManager, args: Named): Forwarding 
 }
 
 /**
- * Runs a command on the serving host. Returns null if that host declines it, as version 1.0.0-rc.1 does.
+ * Runs a command on the serving host. Returns null if that host declines it (`runRelayedCommand`).
  * @throws ControlError with the command's own error; with code `io` without a valid answer
  */
 export async function relayCommand<C extends RelayedCommandName>(

@@ -33,7 +33,7 @@ imagePullPolicy: {{ .Values.image.pullPolicy }}
 {exec: {command: [sh, -c, '! find "$0" -mmin +2 | grep .', {{ quote . }}]}, periodSeconds: 30, timeoutSeconds: 30, failureThreshold: 4}
 {{- end }}
 
-{{/* The port of the controller's metrics, or nothing if they are off. The values of an older release lack the key. */}}
+{{/* The port of the controller's metrics, or nothing if they are off. */}}
 {{- define "dmiod.metricsPort" -}}
-{{- with dig "metricsPort" 10812 .Values.controller | int }}{{ . }}{{ end }}
+{{- with .Values.controller.metricsPort | int }}{{ . }}{{ end }}
 {{- end }}

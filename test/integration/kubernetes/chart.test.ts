@@ -60,7 +60,6 @@ it('creates the objects of the Prometheus Operator only if the cluster has their
   expect(await render()).not.toContain('monitoring.coreos.com');
   expect(await render(...apis)).toMatch(/kind: PodMonitor.*alert: DmiodMetricsAbsent/s);
   expect(await render(...apis, '--set=controller.metricsPort=0')).not.toMatch(/metrics/i);
-  expect(await render('--set=controller.metricsPort=null')).toContain('containerPort: 10812');
 });
 
 it('keeps the key across an upgrade, and the CRDs across an uninstallation', async () => {

@@ -1,6 +1,6 @@
 // Freezes what the fixtures of test/integration/commands/released-formats.test.ts cannot contain: rare
-// fields, and the messages between hosts. The expected values come from version 1.0.0-rc.1 unless stated
-// otherwise, and never change.
+// fields, and the messages between hosts. The expected values are those of version 1.0.0-rc.2,
+// and never change.
 import { parseServer, parseSettings, parseWriters } from '../../../core/control/transfers.ts';
 import { parseRecord } from '../../../core/failover/witness.ts';
 import { encodeSuperblock } from '../../../core/mirror/format/superblock.ts';
@@ -99,7 +99,7 @@ it('understands the description of a snapshot that it replicates', () => {
   expect([parseWriters(fields), parseServer(fields)]).toEqual([2, ['a', 'b']]);
 });
 
-describe('the extensions of 1.0.0-rc.2', () => {
+describe('the formats of optional features', () => {
   it('marks a leg that may hold former content with the flag 32', () => {
     const legs = [makeLegEntry(0, 'in-sync'), makeLegEntry(1, 'resyncing')];
     const encode = (extra: object): Uint8Array => {
@@ -145,6 +145,7 @@ describe('next to a later version', () => {
     const state = {
       ...{ role: 'serve', id: ID, host: 'a', epoch: 1, mirrorUuid: 'm', writers: [], legs: [] },
       ...{ sizeBytes: 4096, blockBytes: 512, exclusive: false, options: {}, future: true },
+      idleToken: 't',
       transfers: [{ kind: 'future' }],
       incidents: { sinceMs: 0, incidents: [{ kind: 'future', leg: null, message: '' }] },
     };
