@@ -20,7 +20,7 @@ if (!ensureRequirements(PACKAGE_REQUIREMENTS, wording)) process.exit(1);
 const { version } = JSON.parse(readFileSync(join(ROOT, 'package.json'), 'utf8'));
 const options = { cwd: ROOT, encoding: 'utf8' };
 const debianVersion = execFileSync('dpkg-parsechangelog', ['-SVersion'], options).trim();
-// dpkg sorts 1.0.0~rc.1 before 1.0.0, but would take 1.0.0-rc.1 for a later revision of 1.0.0.
+// dpkg sorts 1.0.0~rc.2 before 1.0.0, but would take 1.0.0-rc.2 for a later revision of 1.0.0.
 const expectedVersion = version.replace('-', '~');
 if (debianVersion !== expectedVersion) {
   console.error(

@@ -69,7 +69,7 @@ async function expectStartRefused(format: string): Promise<void> {
   expect(hash()).toEqual(before);
 }
 
-beforeEach(() => unpackFixture('1.0.0-rc.1', 'clean', path('')));
+beforeEach(() => unpackFixture('1.0.0-rc.2', 'clean', path('')));
 
 describe.each<[string, string, Change]>([
   ['a later version', 'superblock version 2', toVersion2],

@@ -69,7 +69,7 @@ async function expectContent(): Promise<void> {
   expectOnlyFarBlock(readFileSync('copy'));
 }
 
-/** Lets the zeroing finish on fast disks, and checks that each is then a plain image that 1.0.0-rc.1 can read. */
+/** Lets the zeroing finish on fast disks, and checks that each is then a plain image without the zeroing flag. */
 async function expectZeroingToFinish(...legs: readonly string[]): Promise<void> {
   await stop();
   expect(legs.map(hasZeroingFlag)).not.toContain(false);

@@ -328,7 +328,7 @@ export class Zeroing {
     return ERRNO.OK;
   }
 
-  /** Clears the flag once no bitmap on an active leg depends on it, so that 1.0.0-rc.1 can read the mirror. */
+  /** Clears the flag once no bitmap on an active leg depends on it. */
   private *clearFlag(): Task<number> {
     const { log, name, updateQueue } = this.mirror;
     const errno = yield* this.storeBitmap();

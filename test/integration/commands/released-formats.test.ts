@@ -131,7 +131,7 @@ describe.each(Object.keys(FIXTURES))('the data of version %s', (version) => {
   });
 });
 
-describe('the formats that 1.0.0-rc.2 has extended', () => {
+describe('the rare states that 1.0.0-rc.2 has stored', () => {
   it('hides the former content of the unzeroed space, and finishes the zeroing', async () => {
     unpackFixture('1.0.0-rc.2', 'zeroing', path(''));
     const content = ['read -P 0 300M 100k', 'read -P 7 307300k 4k', 'read -P 0 307304k 1944k'];

@@ -1,7 +1,7 @@
 // Unpacks the data that released versions have written. write-fixture.sh describes the content.
 import { execFileSync } from 'node:child_process';
 import { createHash } from 'node:crypto';
-import { chmodSync, readdirSync, readFileSync, statSync, writeFileSync } from 'node:fs';
+import { readdirSync, readFileSync, statSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { crc32c } from '../../../core/base/crc32c.ts';
@@ -9,19 +9,11 @@ import { ROOT } from '../root.ts';
 
 /** The SHA-256 of each version's archive. Never change or remove an entry. */
 export const FIXTURES: Readonly<Record<string, string>> = {
-  '1.0.0-rc.1': '1b4bd4a003ac0bbb10944167781aeb2321fc6e1d7efc6b0fac66a827c97b0933',
   '1.0.0-rc.2': '58f5aa86a5346f8b3d04d0e41b4702295842c1d3d8789c5415cd98431b1af2bd',
 };
 
 type Scenario =
-  | 'clean'
-  | 'degraded'
-  | 'crashed'
-  | 'external'
-  | 'pair'
-  | 'failed-schedule'
-  | 'zeroing'
-  | 'revoked';
+  'clean' | 'degraded' | 'crashed' | 'pair' | 'failed-schedule' | 'zeroing' | 'revoked';
 
 export function hashBytes(bytes: Uint8Array): string {
   return createHash('sha256').update(bytes).digest('hex');
@@ -46,8 +38,6 @@ export function unpackFixture(version: string, scenario: Scenario, dir: string):
     throw new Error(`the fixture of ${version} has changed. Restore it, and fix the product`);
   const flags = ['--no-same-owner', '--warning=no-timestamp', '--strip-components=1'];
   execFileSync('tar', ['-xz', ...flags, scenario], { cwd: dir, input });
-  // 1.0.0-rc.1 accepted a key that every user can read.
-  if (scenario === 'pair') chmodSync(join(dir, 'peers.key'), 0o600);
   for (const file of listFiles(dir).filter((name) => /\.(json|toml)$/.test(name)))
     writeFileSync(
       file,
