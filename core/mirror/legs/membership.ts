@@ -162,25 +162,24 @@ export function ejectLegManually(mirror: MembershipContext, leg: Leg, isRemoval 
   return !holdsLastCopy(mirror, leg) && mirror.transitions.ejectLeg(leg, { code });
 }
 
-/** Ejects an active leg whose host is shutting down. Returns false if the leg holds a last copy. */
-export function ejectStoppingLeg(mirror: MembershipContext, leg: Leg): boolean {
-  if (holdsLastCopy(mirror, leg) || !mirror.transitions.ejectLeg(leg, { code: 'host-stopped' }))
-    return false;
-  leg.device?.remote?.abort('its host is shutting down');
-  return true;
-}
-
-/** Ejects an active leg whose host no longer answers. Returns false if the leg holds a last copy. */
-export function ejectLostLeg(mirror: MembershipContext, leg: Leg): boolean {
-  if (holdsLastCopy(mirror, leg) || !mirror.transitions.ejectLeg(leg, { code: 'unreachable' }))
-    return false;
-  leg.device?.remote?.abort('its host does not answer');
+/**
+ * Ejects an active leg whose host is shutting down (`host-stopped`) or no longer answers (`unreachable`).
+ * Returns false if the leg holds a last copy.
+ */
+export function ejectLegOfHost(
+  mirror: MembershipContext,
+  leg: Leg,
+  code: 'host-stopped' | 'unreachable',
+): boolean {
+  if (holdsLastCopy(mirror, leg) || !mirror.transitions.ejectLeg(leg, { code })) return false;
+  const why = code === 'host-stopped' ? 'its host is shutting down' : 'its host does not answer';
+  leg.device?.remote?.abort(why);
   return true;
 }
 
 /**
- * Like `ejectStoppingLeg`, for a host that cannot mark its leg as outdated. `done` receives the result,
- * possibly synchronously.
+ * Like `ejectLegOfHost`, for a stopping host that cannot mark its leg as outdated. `done` receives the
+ * result, possibly synchronously.
  *
  * The leg first stores a superblock that lists it as resyncing. No mirror starts from such a leg alone, so
  * the ejection then suspends no I/O (fencing.ts). If the leg misses that update, I/O waits as for any lost
@@ -199,7 +198,7 @@ export function demoteAndEjectStoppingLeg(
   }
   if (leg.storesMetadata && !isDeparting()) mirror.transitions.beginDeparture(leg);
   waitForCommit(mirror, () => {
-    const hasLeft = !leg.isActive || ejectStoppingLeg(mirror, leg);
+    const hasLeft = !leg.isActive || ejectLegOfHost(mirror, leg, 'host-stopped');
     // A read error on another leg may have left this leg with a last copy in the meantime.
     if (isDeparting()) {
       leg.transition('cancel-departure');

@@ -21,9 +21,8 @@ import {
   failLeg,
   hasFreeSlot,
   ejectDeletedLeg,
+  ejectLegOfHost,
   demoteAndEjectStoppingLeg,
-  ejectLostLeg,
-  ejectStoppingLeg,
   validateLegDevice,
   reAddLeg,
   removeLeg,
@@ -151,14 +150,7 @@ export const LEG_CALLS = {
     reply.done(null);
   }),
   /** Ejects a leg whose host is shutting down. Rejects like `fail-leg`. */
-  'report-host-stopping': defineCall<{ leg: string }, null>((parts, args, reply) => {
-    const mirror = requireMirror(parts);
-    const leg = requireLeg(mirror, args.leg);
-    whenRedundant(mirror, leg, reply, () => {
-      if (leg.isActive && !ejectStoppingLeg(mirror, leg)) throw lastCopyError(mirror, leg);
-      reply.done(null);
-    });
-  }),
+  'report-host-stopping': defineHostEjection('host-stopped'),
   /** Like `report-host-stopping`, for a host that cannot mark its leg as outdated. */
   'demote-stopping-leg': defineCall<{ leg: string }, null>((parts, args, reply) => {
     const mirror = requireMirror(parts);
@@ -174,14 +166,7 @@ export const LEG_CALLS = {
    * Ejects a leg whose host no longer answers, without waiting for the leg timeout. Rejects with code
    * `would-lose-data` if the leg has the only up-to-date copy of some data.
    */
-  'report-host-lost': defineCall<{ leg: string }, null>((parts, args, reply) => {
-    const mirror = requireMirror(parts);
-    const leg = requireLeg(mirror, args.leg);
-    whenRedundant(mirror, leg, reply, () => {
-      if (leg.isActive && !ejectLostLeg(mirror, leg)) throw lastCopyError(mirror, leg);
-      reply.done(null);
-    });
-  }),
+  'report-host-lost': defineHostEjection('unreachable'),
   /**
    * Fails a leg at an operator's request, which also prevents its automatic re-add. Rejects with
    * code `would-lose-data` if the leg has the only up-to-date copy of some data, or if the other
@@ -653,4 +638,16 @@ function lastCopyError(
     'would-lose-data',
     `${detail}${others}, so the mirror cannot continue without this leg`,
   );
+}
+
+/** Defines a call that ejects a leg because of its host, with `code` as the reason. */
+function defineHostEjection(code: 'host-stopped' | 'unreachable') {
+  return defineCall<{ leg: string }, null>((parts, args, reply) => {
+    const mirror = requireMirror(parts);
+    const leg = requireLeg(mirror, args.leg);
+    whenRedundant(mirror, leg, reply, () => {
+      if (leg.isActive && !ejectLegOfHost(mirror, leg, code)) throw lastCopyError(mirror, leg);
+      reply.done(null);
+    });
+  });
 }

@@ -39,7 +39,7 @@ import {
 import { isActiveState, type Leg } from '../../../core/mirror/legs/leg.ts';
 import {
   demoteAndEjectStoppingLeg,
-  ejectStoppingLeg,
+  ejectLegOfHost,
   reAddLeg,
 } from '../../../core/mirror/legs/membership.ts';
 import { writeInitialMetadata } from '../../../core/mirror/format/write.ts';
@@ -244,7 +244,7 @@ class Cluster {
     else {
       const { mirror, isServing } = this.instances.get(at(HOSTS, 1 - slot)) ?? {};
       const leg = mirror?.legs[slot];
-      if (isServing && mirror && leg?.isActive) ejectStoppingLeg(mirror, leg);
+      if (isServing && mirror && leg?.isActive) ejectLegOfHost(mirror, leg, 'host-stopped');
       for (let left = this.prng.below(100); left > 0; left -= 1) this.clock.step();
       this.kill(host);
     }
