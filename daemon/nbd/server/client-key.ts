@@ -6,6 +6,7 @@ import { readFileSync } from 'node:fs';
 import * as z from 'zod';
 
 import { isSystemError } from '../../../core/base/expected-errors.ts';
+import { readBootId } from '../../host/os/boot-id.ts';
 import { getErrorCode } from '../../host/os/system-error.ts';
 import type { ClientIdentity } from './client.ts';
 
@@ -30,8 +31,6 @@ export type ClientKey = z.infer<typeof clientKeySchema>;
 
 /** The position of `starttime` among the fields that follow the command name in /proc/PID/stat. */
 const START_TIME_FIELD = 19;
-
-let bootId: string | undefined;
 
 /** Returns the key of the client that has made a connection. */
 export function createClientKey({
@@ -81,14 +80,15 @@ export function describeClient(key: ClientKey): string {
 }
 
 function readProcess(pid: number): { readonly command: string; readonly start: string } | null {
+  let bootId = '';
   let stat = '';
   try {
-    bootId ??= readFileSync('/proc/sys/kernel/random/boot_id', 'utf8').trim();
+    bootId = readBootId();
     stat = readFileSync(`/proc/${pid}/stat`, 'utf8');
   } catch (error) {
     if (!isSystemError(error)) throw error;
     // The mount option hidepid hides the processes of other users. The PID must then suffice.
-    return exists(pid) ? { command: 'process', start: bootId ?? '' } : null;
+    return exists(pid) ? { command: 'process', start: bootId } : null;
   }
   // The command name may itself contain parentheses and spaces.
   const end = stat.lastIndexOf(')');
