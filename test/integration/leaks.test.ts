@@ -20,8 +20,13 @@ const FIXED_YOUNG_GENERATION = ['--min-semi-space-size=4', '--max-semi-space-siz
 
 const sandbox = new Sandbox();
 
-function measure(pid: number) {
+/** Returns the current (VmRSS) or the highest (VmHWM) resident size of a process. */
+function readMemoryMib(pid: number, field: 'VmRSS' | 'VmHWM'): number {
   const status = readFileSync(`/proc/${pid}/status`, 'utf8');
+  return Number(new RegExp(`^${field}:\\s+(\\d+)`, 'm').exec(status)?.[1]) / 1024;
+}
+
+function measure(pid: number) {
   // The kernel starts and stops the workers of io_uring on demand.
   const isOwnThread = (tid: string): boolean => {
     try {
@@ -31,7 +36,7 @@ function measure(pid: number) {
     }
   };
   return {
-    memoryMib: Number(/^VmRSS:\s+(\d+)/m.exec(status)?.[1]) / 1024,
+    memoryMib: readMemoryMib(pid, 'VmRSS'),
     descriptors: readdirSync(`/proc/${pid}/fd`).length,
     threads: readdirSync(`/proc/${pid}/task`).filter(isOwnThread).length,
   };
@@ -91,11 +96,9 @@ describe('on blank disks', () => {
     }
     const daemon = startProgram(sandbox.dir, ...DAEMON_ARGS);
     const { pid } = await daemon.waitUntil(() => isReady(daemon));
-    const readPeakMib = (): number =>
-      Number(/^VmHWM:\s+(\d+)/m.exec(readFileSync(`/proc/${pid}/status`, 'utf8'))?.[1]) / 1024;
-    const idleMib = readPeakMib();
+    const idleMib = readMemoryMib(pid, 'VmHWM');
     sandbox.ok('create', 'data', '--mirror', ...disks);
     // The peak grows by about 90 MiB. Buffers of 16 MiB would make that 170 MiB.
-    expect(readPeakMib() - idleMib).toBeLessThan(130);
+    expect(readMemoryMib(pid, 'VmHWM') - idleMib).toBeLessThan(130);
   });
 });

@@ -8,7 +8,7 @@
  */
 
 import { getDiskIndex } from '../util/disk-index.ts';
-import { fail, type Checker } from './checker.ts';
+import { fail, isContentSwapped, type Checker } from './checker.ts';
 
 export const failureNoticeChecker: Checker = {
   name: 'failure-notice',
@@ -24,12 +24,12 @@ export const failureNoticeChecker: Checker = {
     for (const leg of daemon.mirror.legs) {
       if (leg.state !== 'failed' || leg.device === null) continue;
       if (leg.isRemoving || leg.metadata.needsWipe) continue;
+      const disk = getDiskIndex(leg.name);
       // A remote leg cannot receive the notice during an outage of its server.
-      const site = sim.remoteSites[getDiskIndex(leg.name)];
-      if (site?.mayMissNotice === true) continue;
+      if (sim.remoteSites[disk]?.mayMissNotice === true) continue;
       // A server that has restarted with an old image also has the superblock from before the notice.
-      if (site?.isContentSwapped === true) continue;
-      const metadata = native.readMetadata(getDiskIndex(leg.name));
+      if (isContentSwapped(sim, disk)) continue;
+      const metadata = native.readMetadata(disk);
       if (metadata.kind !== 'superblock') continue;
       const { superblock } = metadata;
       const ownEntry = superblock.legs.find(({ uuid }) => uuid === superblock.legUuid);
