@@ -21,8 +21,7 @@ export function addExamine(program: Command): void {
     .description(
       reflow(`
         Print the superblock of a leg, like mdadm --examine: which mirror the leg belongs to, and the
-        state of each leg when the superblock was last written. Only legs of a mirror with the native
-        log have a superblock.
+        state of each leg when the superblock was last written.
 
         This command does not modify the leg. It works without the daemon.
       `),

@@ -258,7 +258,7 @@ describe('dmio create', () => {
     const legs = ['a.img', 'b.img', 'free.img', 'small', 'tiny'];
     const contents = (): readonly Buffer[] => legs.map((leg) => readFileSync(leg));
     const before = contents();
-    const native = 'create x --mirror';
+    const command = 'create x --mirror';
     const ownMetadataError =
       /a\.img belongs to mirror data \(UUID .*run: dmio assemble \S+a\.img \S+b\.img\./;
     const overwriteError = /b\.img belongs to mirror data .*dmio zero-superblock/;
@@ -266,20 +266,20 @@ describe('dmio create', () => {
       '/small\\?\\S+ \\(1048576 bytes\\) is too small .* of 1048576 bytes plus .* ' +
         '\\(\\d+ bytes in total\\). Use a smaller --size',
     );
-    await expectRefused(5, ownMetadataError, `${native} a.img b.img`);
-    await expectRefused(5, overwriteError, `${native} free.img b.img`);
-    await expectRefused(1, tooSmallError, `${native} free.img ${small} --size 1M`);
+    await expectRefused(5, ownMetadataError, `${command} a.img b.img`);
+    await expectRefused(5, overwriteError, `${command} free.img b.img`);
+    await expectRefused(1, tooSmallError, `${command} free.img ${small} --size 1M`);
     await expectRefused(
       1,
       /\/small\?\S+ \(1048576 bytes\) is too small/,
-      `${native} new.img ${small} --size 1M`,
+      `${command} new.img ${small} --size 1M`,
     );
     await expectRefused(
       1,
       /\/tiny\?\S+ \(8192 bytes\) is too small for the/,
-      `${native} free.img ${tiny}`,
+      `${command} free.img ${tiny}`,
     );
-    await expectRefused(2, /33554432 exceeds/, `${native} free.img ${small} --region-size 32M`);
+    await expectRefused(2, /33554432 exceeds/, `${command} free.img ${small} --region-size 32M`);
     expect(contents().every((bytes, i) => before[i]?.equals(bytes))).toBe(true);
     expect(existsSync('new.img')).toBe(false);
     await expectError({ code: 'no-device' }, 'status x');
@@ -293,7 +293,7 @@ describe('dmio create', () => {
     await ok('zero-superblock c.img');
     await expectRefused(1, /no leg has a valid superblock/, 'assemble c.img');
     await ok('zero-superblock b.img');
-    await ok(`${native} b.img n.img --size 8M --force`);
+    await ok(`${command} b.img n.img --size 8M --force`);
     expect((await status('x')).sizeBytes).toBe(8 * MIB);
   });
 });

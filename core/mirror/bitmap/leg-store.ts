@@ -1,5 +1,5 @@
 /*
- * Writes the bitmaps of a RAID 1 mirror in dmiod's own (native) format (../format.md), to every active
+ * Writes the bitmaps of a RAID 1 mirror in dmiod's own format (../format.md), to every active
  * leg. The `BitmapStore` interface in store.ts documents the public methods.
  *
  * Terms:

@@ -15,7 +15,7 @@ const TAKEN_OVER: ManagementState = {
 };
 const name = 'data';
 
-/** Returns the error code with which a native mirror in `state` refuses a command, or null. */
+/** Returns the error code with which a mirror in `state` refuses a command, or null. */
 function findRefusal<C extends CommandName>(
   state: ManagementState,
   command: C,

@@ -1,6 +1,6 @@
 /*
- * Tests the arithmetic that places the data, bitmaps and superblocks on a leg with native metadata,
- * and the check for UUIDs. Native metadata is dmiod's own format (core/mirror/format.md): the data
+ * Tests the arithmetic that places the data, bitmaps and superblocks on a leg,
+ * and the check for UUIDs. The metadata has dmiod's own format (core/mirror/format.md): the data
  * comes first, and the leg ends with the bitmaps and two copies of the superblock, `a` and `b`.
  *
  * A region is the range of data that one bitmap entry covers. The bitmap area holds the
@@ -22,7 +22,7 @@ import {
 const GIB_SECTORS = 2 ** 21;
 const TIB_SECTORS = 2 ** 31;
 
-describe('the layout of a native leg', () => {
+describe('the layout of a leg', () => {
   it('places both superblocks relative to the end of the leg, aligned to 4 KiB', () => {
     expect(locateSuperblocks(2000)).toEqual({ a: 1984, b: 1968 });
     expect(locateSuperblocks(2007)).toEqual({ a: 1984, b: 1968 });

@@ -1,4 +1,4 @@
-// A test fixture: a mirror with native metadata (superblocks, bitmaps and checksums at the end of
+// A test fixture: a mirror with its metadata (superblocks, bitmaps and checksums at the end of
 // each leg) on in-memory devices that log every bio. The fixture uses the real code to format and
 // assemble the legs, so tests can stop, crash and restart the mirror. Each start is called an
 // incarnation. The event loop and the clock run only when the fixture drives them.

@@ -1,4 +1,4 @@
-// Counts the I/O that the native write-intent bitmap (the one stored at the end of each leg) costs
+// Counts the I/O that the write-intent bitmap (stored at the end of each leg) costs
 // and saves: metadata writes per client write, and the data that a resync has to copy.
 // `MirrorFixture` runs a real mirror on in-memory legs and logs every bio in `submitted`.
 //

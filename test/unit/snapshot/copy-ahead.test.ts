@@ -28,7 +28,7 @@ const QUEUE_MIB = 8;
 
 /** A layer on a mirror, which counts what a hard disk pays for on the first leg. The legs keep no data. */
 class LargeFixture {
-  readonly native = new MirrorFixture(2 * ORIGIN_REGIONS, {
+  readonly fixture = new MirrorFixture(2 * ORIGIN_REGIONS, {
     zeroed: true,
     regionSectors: REGION_SECTORS,
   });
@@ -38,19 +38,19 @@ class LargeFixture {
   private readonly data = new Uint8Array(2 ** 20).fill(1);
 
   constructor() {
-    const { native } = this;
+    const { fixture } = this;
     const originSectors = ORIGIN_REGIONS * REGION_SECTORS;
-    native.legs.forEach((leg, index) => {
+    fixture.legs.forEach((leg, index) => {
       leg.submit = (bio: Bio): void => {
         if (index === 0) this.count(bio);
-        if (bio.sector >= native.dataSectors) MemoryDevice.prototype.submit.call(leg, bio);
+        if (bio.sector >= fixture.dataSectors) MemoryDevice.prototype.submit.call(leg, bio);
         else this.completeWithoutData(bio);
       };
     });
-    const options = { ...makeOptions(toBlockDevice(native), originSectors), clock: native.clock };
+    const options = { ...makeOptions(toBlockDevice(fixture), originSectors), clock: fixture.clock };
     const format = { chunkBytes: LARGE_CHUNK_SECTORS * 512 };
     this.layer = unwrap(
-      runOperation<SnapshotLayer>(native.loop, (done) =>
+      runOperation<SnapshotLayer>(fixture.loop, (done) =>
         SnapshotLayer.format(options, format, done),
       ),
     );
@@ -58,8 +58,8 @@ class LargeFixture {
 
   takeSnapshot(): void {
     const request = { id: makeId(1), name: 's', label: '', timeMs: 0 };
-    unwrap(runOperation(this.native.loop, (done) => this.layer.create(request, done)));
-    this.native.advanceTime(20_000);
+    unwrap(runOperation(this.fixture.loop, (done) => this.layer.create(request, done)));
+    this.fixture.advanceTime(20_000);
   }
 
   /** Writes the MiB from `first` up to `end` at the given rate, and returns the costs per 64 MiB. */
@@ -70,9 +70,9 @@ class LargeFixture {
       const request = { sector: mib * MIB_SECTORS, bytes: this.data };
       sendBio(this.layer, REQ_OP.WRITE, request, (errno) => errnos.push(errno));
       if ((mib + 1) % QUEUE_MIB !== 0) continue;
-      runUntilIdle(this.native.loop);
+      runUntilIdle(this.fixture.loop);
       const durationMs = (1000 * QUEUE_MIB) / mibPerSecond;
-      this.native.advanceTime(durationMs, durationMs);
+      this.fixture.advanceTime(durationMs, durationMs);
     }
     expect(errnos).toEqual(new Array(end - first).fill(0));
     const windows = (end - first) / 64;
@@ -88,7 +88,7 @@ class LargeFixture {
     const vecs = bio.op === REQ_OP.READ ? bio.vecs.slice(0, bio.vecCount) : [];
     for (const { page, offset } of vecs) page[offset] = 1;
     bio.error = 0;
-    this.native.loop.defer(bio);
+    this.fixture.loop.defer(bio);
   }
 
   private count({ op, flags, sector, sectors }: Bio): void {
@@ -133,7 +133,7 @@ describe('a sequential writer on a large mirror', () => {
     expect(seeks).toBeLessThanOrEqual(15);
     expect(f.usedMib).toBeGreaterThan(640);
     expect(f.usedMib).toBeLessThanOrEqual(640 + 64);
-    f.native.advanceTime(10_000);
+    f.fixture.advanceTime(10_000);
     expect(f.usedMib).toBe(640);
   });
 
