@@ -17,7 +17,7 @@ const DECLARATIONS: Readonly<Record<string, Readonly<Record<string, string>>>> =
   },
   'daemon/state/device-record.ts': { deviceRecordSchema: 'state device' },
   'daemon/state/owner-files.ts': { ownerSchema: 'state owner' },
-  'daemon/state/store.ts': { fileSchema: 'state clients' },
+  'daemon/state/client-file.ts': { fileSchema: 'state clients' },
   'cli/local/transfer/manifest.ts': { manifestSchema: 'backup manifest' },
   'kubernetes/api/resources.ts': {
     API_VERSION: 'kubernetes version',
