@@ -255,7 +255,9 @@ it('forgets a forwarder only if its host does not answer', async () => {
   expect(await forget()).toEqual([]);
   b.daemon?.signal('SIGSTOP');
   expect(await forget()).toMatchObject([{ description: 'the clients of host b' }]);
-  expect((await call(a.control, 'clients', { name: 'data', action: 'list' })).clients).toEqual([]);
+  // The list has the connection until the I/O thread has closed it.
+  const list = () => call(a.control, 'clients', { name: 'data', action: 'list' });
+  await pollUntil(async () => (await list()).clients.length === 0);
 });
 
 it('admits one further writer in total, on whichever host it comes', async () => {
