@@ -1,24 +1,33 @@
 /*
  * Writes the mirror state file, which stores a superblock for the mirror as a whole on a file or
- * device that is not a leg (../format.md).
+ * device that is not a leg (../format.md). rollback-guard.ts uses the file to detect rolled-back legs.
  *
- * The file is an extra copy that detects rolled-back legs (rollback-guard.ts). Like a leg, the file has
- * two copies of the superblock, A and B.
+ * Like a leg, the file has two copies of the superblock, A and B. They are overwritten in place, so that
+ * a full filesystem does not prevent an update. A power cut can tear the copy that is being written, so
+ * the rule is: overwrite a copy only while the newest valid superblock is durable in the other one.
+ *
+ * `MirrorStateFile.run` performs one write in these steps:
+ *
+ * 1. Only the first time, read the file and make its newest valid copy durable.
+ * 2. Write the new superblock to the older copy with FUA, and report the result to the caller.
+ * 3. Write the same superblock to the other copy, so that one corrupt copy loses nothing.
  */
 
 import { assert, getItem } from '../../base/assert.ts';
 import { ERRNO, errnoName } from '../../base/errno.ts';
+import type { StateFileUnwritable } from '../../base/reasons.ts';
 import type { BlockDevice } from '../../block/device.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
+import { runTaskNow, type Task } from '../../block/task.ts';
 import { DmIoClient } from '../../dm-io/client.ts';
-import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
+import { DmIoRequest } from '../../dm-io/request.ts';
 import {
   computeMinLegSectors,
   SUPERBLOCK_BYTES,
   SUPERBLOCK_SECTORS,
   locateSuperblocks,
 } from '../format/layout.ts';
-import { toLegMetadata, readSuperblocks } from '../format/read.ts';
+import { readSuperblocks, submitRequest, toLegMetadata } from '../format/read.ts';
 import {
   encodeSuperblock,
   NO_LEG_UUID,
@@ -28,82 +37,129 @@ import {
   type SuperblockCopy,
 } from '../format/superblock.ts';
 import type { MirrorBase } from '../state.ts';
-import type { StateFileUnwritable } from '../../base/reasons.ts';
-import { runTaskNow } from '../../block/task.ts';
 
-/**
- * Completes `common`, the superblock fields that describe the whole mirror, with placeholders for
- * the fields that describe one leg: an all-zero leg UUID, slot 0 and the smallest possible
- * plain leg.
- */
-export function toStateFileSuperblock(common: CommonSuperblock): Superblock {
-  const deviceSectors = computeMinLegSectors(common.dataSectors, common.regionSectors);
-  const legFields = { legUuid: NO_LEG_UUID, slot: 0, oldMetadata: null, hasChecksums: false };
-  return { ...common, ...legFields, deviceSectors, dataOffsetSectors: undefined };
+interface PendingWrite {
+  readonly common: CommonSuperblock;
+  readonly done: (errno: number) => void;
 }
 
-/**
- * Writes superblocks to a mirror state file. The two copies are overwritten one after the other, so
- * that a crash leaves at least one valid. Writing in place also means that a full filesystem does
- * not prevent an update.
- *
- * A write succeeds when the first copy is durable. The second copy then gets the same contents in
- * the background, so that one corrupt copy loses nothing.
- */
-export class MirrorStateFile implements DmIoOwner {
+/** Writes superblocks to a mirror state file, one at a time. */
+export class MirrorStateFile {
   /** The error of the last write, or null if that write succeeded. */
   errorMessage: StateFileUnwritable | null = null;
   private readonly device: BlockDevice;
-  private mirror: Pick<MirrorBase, 'name' | 'log'> | null = null;
-  private client: DmIoClient | null = null;
-  private readonly request = new DmIoRequest();
+  private readonly client: DmIoClient;
+  /** The encoded superblock that `writeCopy` writes. */
   private readonly bytes = new Uint8Array(SUPERBLOCK_BYTES);
-  /** The copy to overwrite next, or null if the file has not been read yet. */
+  private mirror: Pick<MirrorBase, 'name' | 'log'> | null = null;
+  /** The copy that may be overwritten, or null until step 1 has succeeded. */
   private olderCopy: SuperblockCopy | null = null;
-  private isBusy = false;
-  private onCopyWritten: (errno: number) => void = () => undefined;
-  private queuedWrite: (() => void) | null = null;
+  /** The write in progress, and possibly one more that waits for it. */
+  private readonly writes: PendingWrite[] = [];
   private onDrained: (() => void) | null = null;
 
   constructor(device: BlockDevice) {
     this.device = device;
-    this.request.owner = this;
-    this.request.op = REQ_OP.WRITE;
-    this.request.flags = REQ_FLAG.FUA | REQ_FLAG.META | REQ_FLAG.CLEAR_ERROR;
+    this.client = new DmIoClient(device.loop);
   }
 
+  /** Supplies the mirror's name and log, for the messages of `reportWriteResult`. */
   attach(mirror: Pick<MirrorBase, 'name' | 'log'>): void {
     this.mirror = mirror;
   }
 
   /**
-   * Writes `common` to the file. `callback` is called once, asynchronously, with 0 when the first
-   * copy is durable or with an errno. The caller must wait for the callback before it calls `write`
-   * again.
+   * Writes `common` to the file. `done` is called from the event loop, with 0 when the first copy is
+   * durable, or with an errno. The caller must wait for `done` before it calls `write` again. That next
+   * write may then have to wait until this one has finished step 3.
    */
-  write(common: CommonSuperblock, callback: (errno: number) => void): void {
-    const done = (errno: number): void => {
-      this.reportWriteResult(errno);
-      callback(errno);
-    };
-    const begin = (): void => {
-      this.isBusy = true;
-      this.rewriteExistingCopy((errno) => {
-        if (errno !== ERRNO.OK) {
-          done(errno);
-          this.finishWrite();
-          return;
-        }
-        this.encode(toStateFileSuperblock(common));
-        this.writeBothCopies(done);
-      });
-    };
-    if (this.isBusy) this.queuedWrite = begin;
-    else begin();
+  write(common: CommonSuperblock, done: (errno: number) => void): void {
+    assert(this.writes.length < 2, 'a write to the mirror state file is already waiting');
+    this.writes.push({ common, done });
+    if (this.writes.length === 1) this.startOldestWrite();
+  }
+
+  /** Calls `done` when no write is in progress or waiting, which may be at once. */
+  drain(done: () => void): void {
+    if (this.writes.length > 0) this.onDrained = done;
+    else done();
+  }
+
+  /** Runs the oldest of `writes`. Afterward, starts the next one or notifies the caller of `drain`. */
+  private startOldestWrite(): void {
+    runTaskNow(this.run(getItem(this.writes, 0)), () => {
+      this.writes.shift();
+      if (this.writes.length > 0) {
+        this.startOldestWrite();
+        return;
+      }
+      const { onDrained } = this;
+      this.onDrained = null;
+      onDrained?.();
+    });
+  }
+
+  private *run({ common, done }: PendingWrite): Task {
+    let errno = this.olderCopy === null ? yield* this.makeNewestCopyDurable() : ERRNO.OK;
+
+    if (errno === ERRNO.OK) {
+      encodeSuperblock(toStateFileSuperblock(common), this.bytes, 0);
+      errno = yield* this.overwriteOlderCopy();
+    }
+    this.reportWriteResult(errno);
+    done(errno);
+
+    // An error on the second copy is ignored, because the first one holds the update.
+    if (errno === ERRNO.OK) yield* this.overwriteOlderCopy();
   }
 
   /**
-   * Updates `errorMessage` and logs a message if the result differs from the previous one.
+   * Performs step 1: rewrites the newest valid copy in place, and sets `olderCopy` to the other one. A killed
+   * daemon may have left the newest copy only in a volatile cache, so that a power cut during step 2 could
+   * destroy both. Returns 0, or the errno of the rewrite, which the next `write` then repeats.
+   */
+  private *makeNewestCopyDurable(): Task<number> {
+    const { client, device } = this;
+    const copies = yield* readSuperblocks(client, { device, deviceSectors: device.sectors });
+    const newest = toLegMetadata(copies);
+    if (newest.kind !== 'superblock') {
+      // No valid copy can be read, so there is nothing to protect.
+      this.olderCopy = 'a';
+      return ERRNO.OK;
+    }
+    encodeSuperblock(newest.superblock, this.bytes, 0);
+    const errno = yield* this.writeCopy(newest.copy);
+    if (errno === ERRNO.OK) this.olderCopy = otherCopy(newest.copy);
+    return errno;
+  }
+
+  /**
+   * Performs step 2 or 3, and returns 0 or an errno. After a success, the other copy is the older one.
+   * After an error, this copy may be torn, so it remains the one to overwrite.
+   */
+  private *overwriteOlderCopy(): Task<number> {
+    const copy = this.olderCopy;
+    assert(copy !== null, 'the mirror state file is overwritten before its newest copy is durable');
+    const errno = yield* this.writeCopy(copy);
+    assert(this.olderCopy === copy, 'two writes to the mirror state file have overlapped');
+    if (errno === ERRNO.OK) this.olderCopy = otherCopy(copy);
+    return errno;
+  }
+
+  /** Writes `bytes` to one copy with FUA, and returns 0 or an errno. */
+  private *writeCopy(copy: SuperblockCopy): Task<number> {
+    const { bytes, client, device } = this;
+    const request = new DmIoRequest();
+    request.op = REQ_OP.WRITE;
+    request.flags = REQ_FLAG.FUA | REQ_FLAG.META | REQ_FLAG.CLEAR_ERROR;
+    request.memory.setBytes(bytes, 0);
+    request.addRegion(device, locateSuperblocks(device.sectors)[copy], SUPERBLOCK_SECTORS);
+    return getItem(yield* submitRequest(client, request), 0);
+  }
+
+  /**
+   * Updates `errorMessage`, and logs a message if the result differs from the previous one. The owner
+   * also calls this, with ETIMEDOUT, when it stops waiting for a write.
    */
   reportWriteResult(errno: number): void {
     const path = this.device.name;
@@ -123,84 +179,15 @@ export class MirrorStateFile implements DmIoOwner {
     };
     this.mirror?.log.error({ ...fields, errno: name }, 'cannot write the mirror state file');
   }
+}
 
-  drain(done: () => void): void {
-    if (this.isBusy) this.onDrained = done;
-    else done();
-  }
-
-  /**
-   * Writes one copy, reports the result to `done`, and after a success writes the other copy. An
-   * error on that second copy is ignored.
-   */
-  private writeBothCopies(done: (errno: number) => void): void {
-    this.writeOlderCopy((errno) => {
-      done(errno);
-      if (errno === ERRNO.OK) this.writeOlderCopy(() => this.finishWrite());
-      else this.finishWrite();
-    });
-  }
-
-  /**
-   * On the first write, reads the file and rewrites the newest valid copy in place with FUA. A
-   * killed daemon may have left that copy only in a volatile cache, and the other copy is about to
-   * be overwritten, so a power failure could destroy both. `done` receives 0 or the errno of the
-   * rewrite. If no valid copy can be read, nothing is rewritten and `done` receives 0.
-   */
-  private rewriteExistingCopy(done: (errno: number) => void): void {
-    if (this.olderCopy !== null) {
-      done(ERRNO.OK);
-      return;
-    }
-    this.client ??= new DmIoClient(this.device.loop);
-    const location = { device: this.device, deviceSectors: this.device.sectors };
-    runTaskNow(readSuperblocks(this.client, location), (copies) => {
-      const metadata = toLegMetadata(copies);
-      this.olderCopy = metadata.kind === 'superblock' ? metadata.copy : 'a';
-      if (metadata.kind !== 'superblock') {
-        done(ERRNO.OK);
-        return;
-      }
-      this.encode(metadata.superblock);
-      this.writeOlderCopy((errno) => {
-        // If rewriting the superblock failed, reset `olderCopy` so that the next `write` repeats
-        // the rewrite, which must succeed before anything else is written.
-        if (errno !== ERRNO.OK) this.olderCopy = null;
-        done(errno);
-      });
-    });
-  }
-
-  private encode(superblock: Superblock): void {
-    encodeSuperblock(superblock, this.bytes, 0);
-  }
-
-  private writeOlderCopy(onCopyWritten: (errno: number) => void): void {
-    const { a, b } = locateSuperblocks(this.device.sectors);
-    this.onCopyWritten = onCopyWritten;
-    this.request.clearRegions();
-    this.request.memory.setBytes(this.bytes, 0);
-    this.request.addRegion(this.device, this.olderCopy === 'a' ? a : b, SUPERBLOCK_SECTORS);
-    assert(this.client !== null, 'the mirror state file is written before it was read');
-    this.client.submit(this.request);
-  }
-
-  dmIoDone({ errorBits, regions }: DmIoRequest): void {
-    const errno = errorBits.isEmpty ? ERRNO.OK : getItem(regions, 0).error;
-    assert(this.olderCopy !== null, 'an unknown copy of the mirror state file was written');
-    if (errno === ERRNO.OK) this.olderCopy = otherCopy(this.olderCopy);
-    this.onCopyWritten(errno);
-  }
-
-  private finishWrite(): void {
-    this.isBusy = false;
-    const { queuedWrite, onDrained } = this;
-    this.queuedWrite = null;
-    if (queuedWrite !== null) {
-      queuedWrite();
-      return;
-    }
-    this.onDrained = null;
-    onDrained?.();
-  }
+/**
+ * Completes `common`, the superblock fields that describe the whole mirror, with placeholders for
+ * the fields that describe one leg: an all-zero leg UUID, slot 0 and the smallest possible
+ * plain leg.
+ */
+export function toStateFileSuperblock(common: CommonSuperblock): Superblock {
+  const deviceSectors = computeMinLegSectors(common.dataSectors, common.regionSectors);
+  const legFields = { legUuid: NO_LEG_UUID, slot: 0, oldMetadata: null, hasChecksums: false };
+  return { ...common, ...legFields, deviceSectors, dataOffsetSectors: undefined };
 }
