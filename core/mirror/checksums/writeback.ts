@@ -6,25 +6,38 @@
  * In this file, sectors are counted within the checksum area. A unit is 8 sectors, or 1024
  * checksums. A batch is a series of adjacent units, which takes one read and one write on each leg.
  *
- * One pass has these steps:
+ * The work is done in passes, one at a time, so that nothing else writes to a unit between the read and
+ * the write of its batch. `runPass` has these steps:
  *
- * 1. Rewrite unreadable units (unit-repair.ts), and continue the backfill of legs that have no valid
- *    checksums (backfill.ts).
- * 2. Write all pending units in ascending order, several batches at a time.
- * 3. Flush the legs, but only if that completes a backfill or the coverage of the whole mirror.
- *    Otherwise the checksums become durable with the next flush of a client or of the bitmap
- *    cleaner, and `hasUnsaved` keeps their regions dirty until then.
+ * 1. Lend the checksum areas to the callers of `takeTurn`.
+ * 2. Rewrite the units that a leg could not read (unit-repair.ts).
+ * 3. Continue the backfill, which copies the whole area to legs without valid checksums (backfill.ts).
+ * 4. Write all pending units in ascending order, several batches at a time. A unit leaves the table
+ *    only when every leg with valid checksums has received it.
+ * 5. Flush the legs, but only if that completes a backfill, or the coverage of the whole mirror with
+ *    checksums (coverage.ts). Otherwise the checksums become durable with the next flush of a client or
+ *    of the bitmap cleaner, and `hasUnsaved` keeps their regions dirty until then.
+ * 6. Request a superblock update if the checksums of a leg have been disabled.
  *
  * An I/O error here never fails a leg. If another leg has stored the batch, the failing leg's
  * checksums are disabled. Otherwise the batch stays pending, because the error may be temporary.
  * Only if the table fills up in that state are the checksums given up, so that writes can continue.
  */
 
+import { assert } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import type { Timer } from '../../base/ports.ts';
 import { sectorsToBytes } from '../../base/units.ts';
+import type { Completion } from '../../block/loop.ts';
 import { REQ_OP } from '../../block/op.ts';
-import { runTaskNow } from '../../block/task.ts';
+import {
+  awaitCallback,
+  awaitCallbackNow,
+  runParallel,
+  runTaskNow,
+  startTask,
+  type Task,
+} from '../../block/task.ts';
 import { RegionBitset } from '../bitset.ts';
 import { DATA_PER_CHECKSUM_SECTOR, type SectorRange } from '../format/layout.ts';
 import { isMediaErrno, type Leg } from '../legs/leg.ts';
@@ -45,6 +58,7 @@ const MAX_BATCHES_IN_FLIGHT = { short: 256, long: 32 };
 const MAX_SHORT_BATCH_UNITS = 4;
 /** The number of backfill requests after which a pass continues with the pending checksums. */
 const BACKFILL_CHUNKS_PER_PASS = 64;
+/** The number of backfill requests after which `mustBackfillYield` can ask for pauses. */
 const BACKFILL_CHUNKS_WITHOUT_PAUSE = 16;
 /** With one chunk after each pause, a backfill beside writes runs at the default minimum rate of a resync. */
 const BACKFILL_PAUSE_MS = 250;
@@ -61,11 +75,9 @@ interface Batch {
   readonly isUnused: boolean;
 }
 
-function classifyBatch({ units }: Batch): 'short' | 'long' {
-  return units <= MAX_SHORT_BATCH_UNITS ? 'short' : 'long';
-}
-
 type Callback = (errno: number) => void;
+/** Receives the checksum areas for its own use, and calls `release` once to give them back. */
+type Turn = (release: () => void) => void;
 
 /** Schedules and performs the writeback of one mirror. */
 export class ChecksumWriteback {
@@ -74,24 +86,28 @@ export class ChecksumWriteback {
   private readonly state: ChecksumState;
   private readonly mirror: ChecksumContext;
   private readonly delayMs: number;
+  /** The transfers that can be reused, separated by the size of their buffers. */
   private readonly idleIos = { short: [] as ChecksumIo[], long: [] as ChecksumIo[] };
   /** The units whose data had never been written at assembly, and that have not been stored since. */
   private readonly unusedUnits: RegionBitset;
-  /** The units written since the latest flush of all legs began, and those that the flush covers. */
+  /** The units written since the latest flush of all legs began. */
   private unflushed: RegionBitset;
+  /** The units written before that flush began, until the flush succeeds. */
   private flushing: RegionBitset;
+  /** The number of calls of `handleFailedSync`. Work that spans such a call may have been lost. */
   private failedSyncCount = 0;
   /** How often a leg's checksums were disabled, and how many of those the superblock records. */
   private disabledCount = 0;
   private recordedDisabledCount = 0;
   private spaceWaiters: ChecksumSpaceWaiter[] = [];
   /** The callers that wait for a pass which has not started yet. */
-  private passWaiters: Callback[] = [];
+  private readonly passWaiters: Callback[] = [];
   /** The callers that want to use the checksum areas alone, at the start of the next pass. */
-  private readonly turns: ((release: () => void) => void)[] = [];
+  private readonly turns: Turn[] = [];
   private timer: Timer | null = null;
-  private isBusy = false;
+  private isPassRunning = false;
   private isPaused = false;
+  /** The number of consecutive passes that failed, which lengthens the delay before the next one. */
   private failedPasses = 0;
 
   /** `delayMs` is the time for which changes are collected before a pass. */
@@ -116,63 +132,29 @@ export class ChecksumWriteback {
     this.unitRepair = new ChecksumUnitRepair(mirror, this.backfill);
   }
 
-  /** Rewrites an unreadable range without the usual delay, because each further read can block the disk. */
-  repairSoon(leg: Leg, range: SectorRange): void {
-    if (this.mirror.limits.readOnly) return;
-    this.unitRepair.add(leg, range);
-    if (this.unitRepair.hasWork && !this.isPaused && !this.isBusy) this.runPass();
+  /** Starts a pass at once if some leg needs a backfill. Called when the mirror starts using checksums. */
+  start(): void {
+    if (this.backfill.hasWork && !this.mirror.limits.readOnly) this.requestPass(() => undefined);
   }
 
   /** Arranges for a pass after the delay, or at once if the table is filling up. */
   schedule(): void {
-    if (this.isBusy || this.isPaused || this.mirror.limits.readOnly) return;
+    if (this.isPassRunning || this.isPaused || this.mirror.limits.readOnly) return;
     const { table } = this.state;
-    if (table.isFull || (table.isHalfFull && this.failedPasses === 0)) this.runPass();
-    else this.timer ??= this.mirror.clock.after(this.computeDelayMs(), this.runPass);
+    if (table.isFull || (table.isHalfFull && this.failedPasses === 0)) this.startPass();
+    else this.timer ??= this.mirror.clock.after(this.computeDelayMs(), () => this.startPass());
   }
 
-  private computeDelayMs(): number {
-    return Math.max(this.delayMs, Math.min(MAX_BACKOFF_MS, this.delayMs * 2 ** this.failedPasses));
-  }
-
-  start(): void {
-    if (this.backfill.hasWork && !this.mirror.limits.readOnly) this.runPassSoon(() => undefined);
-  }
-
-  /**
-   * Writes everything that is pending now, and completes all backfills. `done` receives 0, or an
-   * errno if a backfill has to be retried later.
-   */
-  drain(done: Callback): void {
-    const { failedSyncCount } = this;
-    this.runPassSoon((errno) => {
-      if (errno !== ERRNO.OK || !this.backfill.hasWork) done(errno);
-      // A failed sync restarts every backfill, so continuing would loop for as long as syncs fail.
-      else if (failedSyncCount !== this.failedSyncCount) done(ERRNO.EIO);
-      else this.drain(done);
-    });
-  }
-
-  /** Writes everything that is pending, calls `done`, and starts no more I/O until `resume`. */
-  pause(done: () => void): void {
-    this.isPaused = true;
-    if (this.mirror.limits.readOnly) done();
-    else this.runPassSoon(() => done());
-  }
-
-  /** Calls `onGranted` between two passes, and writes no checksums until it has called `release`. */
-  takeTurn(onGranted: (release: () => void) => void): void {
-    this.turns.push(onGranted);
-    this.runPassSoon(() => undefined);
-  }
-
-  resume(): void {
-    this.isPaused = false;
-    this.scheduleIfNeeded();
-  }
-
+  /** Like `schedule`, but does nothing if a pass would have no work. */
   scheduleIfNeeded(): void {
     if (this.hasWork) this.schedule();
+  }
+
+  /** Rewrites an unreadable range without the usual delay, because each further read can block the disk. */
+  repairSoon(leg: Leg, range: SectorRange): void {
+    if (this.mirror.limits.readOnly) return;
+    this.unitRepair.add(leg, range);
+    if (this.unitRepair.hasWork && !this.isPaused && !this.isPassRunning) this.startPass();
   }
 
   /**
@@ -186,134 +168,141 @@ export class ChecksumWriteback {
     return true;
   }
 
-  private get hasWork(): boolean {
-    const { backfill } = this;
-    if (!this.state.table.isEmpty || backfill.hasWork || this.needsFlush) return true;
-    return this.unitRepair.hasWork || this.disabledCount > this.recordedDisabledCount;
-  }
-
-  private get needsFlush(): boolean {
-    const { backfill } = this;
-    return backfill.needsFlush || (backfill.hasValidLeg && this.state.coverage.needsFlush);
-  }
-
-  /** Runs a pass now or right after the current one, and passes the backfill's result to `done`. */
-  private runPassSoon(done: Callback): void {
-    this.passWaiters.push(done);
-    if (!this.isBusy) this.runPass();
-  }
-
-  private readonly runPass = (): void => {
-    this.timer?.cancel();
-    this.timer = null;
-    this.isBusy = true;
-    const waiters = this.passWaiters;
-    this.passWaiters = [];
-    const onBackfilled = (backfillErrno: number): void => {
-      const progress = this.state.coverage.beginWriteback();
-      this.writePending((isComplete) => {
-        if (isComplete) this.state.coverage.onWrittenBack(progress);
-        this.flushIfNeeded((flushErrno) => {
-          const isSuccess = isComplete && backfillErrno === ERRNO.OK && flushErrno === ERRNO.OK;
-          this.finishPass(isSuccess, () => waiters.forEach((done) => done(backfillErrno)));
-        });
-      });
-    };
-    const turns = this.turns.splice(0);
-    const complete = (): void => {
-      const onGranted = turns.shift();
-      if (onGranted === undefined)
-        runTaskNow(this.unitRepair.run(), () => this.continueBackfill(0, onBackfilled));
-      else onGranted(complete);
-    };
-    this.mirror.loop.defer({ complete });
-  };
-
   /**
-   * Performs step 1. While no leg has valid checksums, the backfill runs to its end, because the
-   * pending checksums would otherwise have nowhere to go.
+   * Writes everything that is pending now, and completes all backfills. `done` receives 0, or an
+   * errno if a backfill has to be retried later.
    */
-  private continueBackfill(chunks: number, done: Callback): void {
-    const { backfill } = this;
-    const isDue = !backfill.hasValidLeg || chunks < BACKFILL_CHUNKS_PER_PASS;
-    if (this.isPaused || !isDue || !backfill.hasWork) {
-      done(ERRNO.OK);
-      return;
-    }
-    backfill.copyNext((errno) => {
-      const next = (): void => this.continueBackfill(chunks + 1, done);
-      if (errno !== ERRNO.OK) done(errno);
-      else if (this.mustBackfillYield(chunks)) this.mirror.clock.after(BACKFILL_PAUSE_MS, next);
-      else next();
+  drain(done: Callback): void {
+    const { failedSyncCount } = this;
+    this.requestPass((errno) => {
+      if (errno !== ERRNO.OK || !this.backfill.hasWork) done(errno);
+      // A failed sync restarts every backfill, so continuing would loop for as long as syncs fail.
+      else if (failedSyncCount !== this.failedSyncCount) done(ERRNO.EIO);
+      else this.drain(done);
     });
   }
 
-  /** Zeroing the checksum area of a new large mirror takes minutes, and must not slow its first writes down. */
+  /** Calls `onGranted` in step 1 of the next pass, and writes no checksums until it has called `release`. */
+  takeTurn(onGranted: Turn): void {
+    this.turns.push(onGranted);
+    this.requestPass(() => undefined);
+  }
+
+  /**
+   * Runs a last pass, which writes what is pending but omits steps 3, 5 and 6, and then calls `done`.
+   * Schedules no further pass until `resume`.
+   */
+  pause(done: () => void): void {
+    this.isPaused = true;
+    if (this.mirror.limits.readOnly) done();
+    else this.requestPass(() => done());
+  }
+
+  resume(): void {
+    this.isPaused = false;
+    this.scheduleIfNeeded();
+  }
+
+  /** Runs a pass now or right after the current one. `done` then receives 0 or the errno of its step 3. */
+  private requestPass(done: Callback): void {
+    this.passWaiters.push(done);
+    if (!this.isPassRunning) this.startPass();
+  }
+
+  /** Starts a pass for the callers that are waiting now. Later callers wait for the next pass. */
+  private startPass(): void {
+    assert(!this.isPassRunning, 'two passes of the checksum writeback overlap');
+    this.isPassRunning = true;
+    this.timer?.cancel();
+    this.timer = null;
+    const pass = this.runPass(this.turns.splice(0), this.passWaiters.splice(0));
+    startTask(this.mirror.loop, pass, (isSuccess) => {
+      this.isPassRunning = false;
+      const continuesBackfill = isSuccess && !this.isPaused && this.backfill.hasWork;
+      if (this.passWaiters.length > 0 || continuesBackfill) this.startPass();
+      else this.scheduleIfNeeded();
+    });
+  }
+
+  /** Performs the steps of one pass, and notifies the waiters. Returns true if steps 3 to 5 succeeded. */
+  private *runPass(turns: readonly Turn[], waiters: readonly Callback[]): Task<boolean> {
+    const { coverage } = this.state;
+    for (const onGranted of turns) yield* awaitCallbackNow(onGranted);
+    yield* this.unitRepair.run();
+    const backfillErrno = yield* this.continueBackfill();
+
+    const progress = coverage.beginWriteback();
+    const isAllStored = yield* this.writePending();
+    if (isAllStored) coverage.onWrittenBack(progress);
+
+    const flushErrno = yield* this.flushIfNeeded();
+    const isSuccess = backfillErrno === ERRNO.OK && isAllStored && flushErrno === ERRNO.OK;
+    this.failedPasses = isSuccess ? 0 : this.failedPasses + 1;
+
+    this.recordDisabledLegs();
+    for (const done of waiters) done(backfillErrno);
+    return isSuccess;
+  }
+
+  /**
+   * Performs step 3, and returns 0 or an errno. A pass copies a limited number of chunks, so that the
+   * pending checksums do not wait long. While no leg has valid checksums, however, the backfill runs to
+   * its end, because the pending checksums would otherwise have nowhere to go.
+   */
+  private *continueBackfill(): Task<number> {
+    const { backfill, mirror } = this;
+    for (let chunks = 0; !this.isPaused && backfill.hasWork; chunks += 1) {
+      if (backfill.hasValidLeg && chunks >= BACKFILL_CHUNKS_PER_PASS) break;
+      const errno = yield* awaitCallbackNow<number>((done) => backfill.copyNext(done));
+      if (errno !== ERRNO.OK) return errno;
+      if (this.mustBackfillYield(chunks))
+        yield* awaitCallbackNow((done) => mirror.clock.after(BACKFILL_PAUSE_MS, done));
+    }
+    return ERRNO.OK;
+  }
+
+  /**
+   * Returns true if the backfill should pause for the clients' writes. Zeroing the checksum area of a new
+   * large mirror takes minutes, and must not slow its first writes down.
+   */
   private mustBackfillYield(chunks: number): boolean {
     if (chunks < BACKFILL_CHUNKS_WITHOUT_PAUSE || this.backfill.hasValidLeg) return false;
     return this.mirror.pendingWrites.regionCount > 0 && !this.state.table.isHalfFull;
   }
 
-  /** Performs step 3. */
-  private flushIfNeeded(done: Callback): void {
-    if (this.isPaused || !this.needsFlush) done(ERRNO.OK);
-    // Each failed flush makes the resync rewrite the lost writes again, so let that work finish.
-    else if (this.mirror.regionStates.hasLostWrites()) done(ERRNO.EIO);
-    else this.mirror.flush(done);
-  }
-
-  private finishPass(isSuccess: boolean, notify: () => void): void {
-    this.failedPasses = isSuccess ? 0 : this.failedPasses + 1;
-    if (!this.isPaused) this.recordDisabledLegs();
-    notify();
-    this.isBusy = false;
-    const continuesBackfill = isSuccess && !this.isPaused && this.backfill.hasWork;
-    if (this.passWaiters.length > 0 || continuesBackfill) this.runPass();
-    else this.scheduleIfNeeded();
-  }
-
-  private recordDisabledLegs(): void {
-    const { disabledCount } = this;
-    if (disabledCount === this.recordedDisabledCount) return;
-    this.failedPasses += 1;
-    const onCommitted = (errno: number): void => {
-      if (errno === ERRNO.OK) this.recordedDisabledCount = disabledCount;
-    };
-    this.mirror.updateQueue.requestBackgroundUpdate({ requiredVersion: 0, onCommitted });
-  }
-
-  /** Performs step 2. `done` receives false if some batch stays pending because of an error. */
-  private writePending(done: (isComplete: boolean) => void): void {
-    let nextUnit = 0;
+  /** Performs step 4. Returns false if some batch stays pending because of an error. */
+  private *writePending(): Task<boolean> {
+    const { short, long } = MAX_BATCHES_IN_FLIGHT;
     const inFlight = { short: 0, long: 0 };
-    let isComplete = true;
-    const onBatchDone = (batch: Batch, isStored: boolean): void => {
-      inFlight[classifyBatch(batch)] -= 1;
-      isComplete &&= isStored;
-      this.wakeSpaceWaiters();
-      startBatches();
+    let isAllStored = true;
+    let waiter: Completion | null = null;
+    const untilBatchEnds = (resume: Completion): void => {
+      waiter = resume;
     };
-    const startBatches = (): void => {
-      const { short, long } = MAX_BATCHES_IN_FLIGHT;
-      while (nextUnit >= 0 && inFlight.short < short && inFlight.long < long) {
-        const batch = this.findBatch(nextUnit);
-        nextUnit = batch === null ? -1 : batch.firstUnit + batch.units;
-        if (batch === null) break;
-        inFlight[classifyBatch(batch)] += 1;
-        this.writeBatch(batch, (isStored) => onBatchDone(batch, isStored));
-      }
-      if (inFlight.short + inFlight.long === 0) done(isComplete);
-    };
-    startBatches();
+
+    for (let batch = this.findBatch(0); batch !== null;) {
+      const size = classifyBatch(batch);
+      inFlight[size] += 1;
+      runTaskNow(this.writeBatch(batch), (isStored) => {
+        inFlight[size] -= 1;
+        isAllStored &&= isStored;
+        this.wakeSpaceWaiters();
+        const resume = waiter;
+        assert(resume !== null, 'a batch of checksums has ended outside of the event loop');
+        waiter = null;
+        resume.complete();
+      });
+      while (inFlight.short >= short || inFlight.long >= long) yield untilBatchEnds;
+      batch = this.findBatch(batch.firstUnit + batch.units);
+    }
+    while (inFlight.short + inFlight.long > 0) yield untilBatchEnds;
+    return isAllStored;
   }
 
-  private wakeSpaceWaiters(): void {
-    if (this.spaceWaiters.length === 0 || this.state.table.isFull) return;
-    const waiters = this.spaceWaiters;
-    this.spaceWaiters = [];
-    for (const waiter of waiters) waiter.onChecksumSpace();
-  }
-
+  /**
+   * Returns the first batch at or after the unit `from`, or null if no unit is pending there. All units of
+   * a batch agree in `hasEntries` and `isUnused`, so that `updateLeg` can treat them alike.
+   */
   private findBatch(from: number): Batch | null {
     const { table } = this.state;
     const firstUnit = table.findPendingUnit(from);
@@ -329,42 +318,89 @@ export class ChecksumWriteback {
     return { firstUnit, units, hasEntries, isUnused };
   }
 
-  /**
-   * Writes a batch to all legs that store it. `done` is called from the event loop, with false if
-   * the batch stays pending.
-   */
-  private writeBatch(batch: Batch, done: (isStored: boolean) => void): void {
+  /** Writes a batch to all legs that store it. Returns false if the batch stays pending. */
+  private *writeBatch(batch: Batch): Task<boolean> {
     const { mirror, backfill, failedSyncCount } = this;
     const { firstUnit, units } = batch;
     for (let unit = firstUnit; unit < firstUnit + units; unit += 1)
       this.state.table.beginWriteback(unit);
+
     const legs = mirror.legs.filter((leg) =>
       backfill.storesSector(leg, firstUnit * SECTORS_PER_UNIT),
     );
-    const failures: [Leg, number][] = [];
-    let remaining = legs.length;
-    const finish = (): void => {
-      // A failed sync during the write may have dropped the batch.
-      const isStored = failedSyncCount === this.failedSyncCount && this.handleErrors(failures);
-      if (isStored) this.finishBatch(batch, legs.length > failures.length);
-      done(isStored);
-    };
-    for (const leg of legs) {
-      this.updateLeg(leg, batch, (errno) => {
-        if (errno !== ERRNO.OK && leg.isActive) failures.push([leg, errno]);
-        remaining -= 1;
-        if (remaining === 0) finish();
-      });
-    }
-    if (legs.length === 0) mirror.loop.defer({ complete: finish });
+    const failures = new Map<Leg, number>();
+    if (legs.length === 0) yield* this.waitForLoop();
+    yield* runParallel(legs.map((leg) => this.updateLeg(leg, batch, failures)));
+
+    // A failed sync during the write may have dropped the batch.
+    if (failedSyncCount !== this.failedSyncCount || !this.handleErrors(failures)) return false;
+    assert(
+      mirror.legs.every((leg) => !leg.hasChecksums || (legs.includes(leg) && !failures.has(leg))),
+      'a batch leaves the table, but a leg with valid checksums has not received it',
+    );
+    this.finishBatch(batch, legs.length > failures.size);
+    return true;
   }
 
-  /** Disables the checksums of the legs that failed a batch, or returns false to retry the batch. */
-  private handleErrors(failures: readonly [Leg, number][]): boolean {
-    if (failures.length === 0) return true;
+  /**
+   * Reads a batch from one leg, merges the pending checksums into it, and writes it back. Each leg
+   * keeps its own copy of the other checksums, so that corruption of one copy does not spread.
+   * @param failures receives the leg and its errno after an error, unless the leg is no longer active
+   */
+  private *updateLeg(leg: Leg, batch: Batch, failures: Map<Leg, number>): Task {
+    const { firstUnit, units } = batch;
+    const range = { firstSector: firstUnit * SECTORS_PER_UNIT, sectors: units * SECTORS_PER_UNIT };
+    const idleIos = this.idleIos[classifyBatch(batch)];
+    const io = idleIos.pop() ?? new ChecksumIo(this.mirror);
+    let errno: number = ERRNO.OK;
+    // A hole in the data needs no checksums where the leg stores none.
+    if (!batch.hasEntries && (batch.isUnused || io.isHole(leg, range))) yield* this.waitForLoop();
+    else errno = yield* this.readMergeWrite(io, leg, batch, range);
+    idleIos.push(io);
+    if (errno !== ERRNO.OK && leg.isActive) failures.set(leg, errno);
+  }
+
+  /** Performs the I/O of `updateLeg` on the batch's `range`, and returns 0 or an errno. */
+  private *readMergeWrite(
+    io: ChecksumIo,
+    leg: Leg,
+    batch: Batch,
+    range: SectorRange,
+  ): Task<number> {
+    let mustWrite = false;
+    if (batch.isUnused) {
+      io.reserve(sectorsToBytes(range.sectors)).fill(0, 0, sectorsToBytes(range.sectors));
+    } else {
+      const errno = yield* awaitCallbackNow<number>((done) =>
+        io.start(leg, REQ_OP.READ, range, done),
+      );
+      // If the leg cannot read its copy, that of another leg replaces it.
+      if (isMediaErrno(errno) && (yield* this.unitRepair.readElsewhere(io, leg, range)))
+        mustWrite = true;
+      else if (errno !== ERRNO.OK) return errno;
+    }
+
+    for (let i = 0; i < batch.units; i += 1) {
+      const unit = batch.firstUnit + i;
+      if (!this.state.table.mergeInto(unit, io.words, i * CHECKSUMS_PER_UNIT)) continue;
+      this.unusedUnits.clear(unit);
+      mustWrite = true;
+    }
+
+    if (!mustWrite) return ERRNO.OK;
+    return yield* awaitCallbackNow<number>((done) => io.start(leg, REQ_OP.WRITE, range, done));
+  }
+
+  /**
+   * Disables the checksums of the legs that failed a batch, and returns true. Returns false instead if the
+   * batch should be retried, because no leg would be left with valid checksums. There is no retry if the
+   * table is full after a failed pass, because the clients' writes are then waiting for space.
+   */
+  private handleErrors(failures: ReadonlyMap<Leg, number>): boolean {
+    if (failures.size === 0) return true;
     const { backfill } = this;
     const isStoredElsewhere = this.mirror.legs.some(
-      (leg) => leg.hasChecksums && !failures.some(([failed]) => failed === leg),
+      (leg) => leg.hasChecksums && !failures.has(leg),
     );
     const mustGiveUp = this.failedPasses > 0 && this.state.table.isFull;
     if (!isStoredElsewhere && backfill.hasValidLeg && !mustGiveUp) return false;
@@ -385,44 +421,33 @@ export class ChecksumWriteback {
       coverage.uncover(this.getFirstRegion(firstUnit), this.getLastRegion(lastUnit));
   }
 
+  private wakeSpaceWaiters(): void {
+    if (this.spaceWaiters.length === 0 || this.state.table.isFull) return;
+    const waiters = this.spaceWaiters;
+    this.spaceWaiters = [];
+    for (const waiter of waiters) waiter.onChecksumSpace();
+  }
+
+  /** Performs step 5, and returns 0 or an errno. */
+  private *flushIfNeeded(): Task<number> {
+    if (this.isPaused || !this.needsFlush) return ERRNO.OK;
+    // Each failed flush makes the resync rewrite the lost writes again, so let that work finish.
+    if (this.mirror.regionStates.hasLostWrites()) return ERRNO.EIO;
+    return yield* awaitCallbackNow<number>((done) => this.mirror.flush(done));
+  }
+
   /**
-   * Reads a batch from one leg, merges the pending checksums into it, and writes it back. Each leg
-   * keeps its own copy of the other checksums, so that corruption of one copy does not spread. No
-   * read is needed where the leg is known to store nothing. If the leg cannot read its copy,
-   * that of another leg takes its place.
+   * Performs step 6, without waiting for the update. Passes repeat until an update has committed, so
+   * this pass counts as failed, which makes them back off.
    */
-  private updateLeg(leg: Leg, batch: Batch, done: Callback): void {
-    const { firstUnit, units } = batch;
-    const idleIos = this.idleIos[classifyBatch(batch)];
-    const io = idleIos.pop() ?? new ChecksumIo(this.mirror);
-    const range = { firstSector: firstUnit * SECTORS_PER_UNIT, sectors: units * SECTORS_PER_UNIT };
-    const onDone = (errno: number): void => {
-      idleIos.push(io);
-      done(errno);
+  private recordDisabledLegs(): void {
+    const { disabledCount } = this;
+    if (this.isPaused || disabledCount === this.recordedDisabledCount) return;
+    this.failedPasses += 1;
+    const onCommitted = (errno: number): void => {
+      if (errno === ERRNO.OK) this.recordedDisabledCount = disabledCount;
     };
-    const merge = (errno: number, isFromOtherLeg = false): void => {
-      let mustWrite = isFromOtherLeg;
-      for (let i = 0; errno === ERRNO.OK && i < units; i += 1) {
-        if (!this.state.table.mergeInto(firstUnit + i, io.words, i * CHECKSUMS_PER_UNIT)) continue;
-        this.unusedUnits.clear(firstUnit + i);
-        mustWrite = true;
-      }
-      if (mustWrite) io.start(leg, REQ_OP.WRITE, range, onDone);
-      else onDone(errno);
-    };
-    const onRead = (errno: number): void => {
-      if (!isMediaErrno(errno)) merge(errno);
-      else {
-        const read = this.unitRepair.readElsewhere(io, leg, range);
-        runTaskNow(read, (isRead) => merge(isRead ? ERRNO.OK : errno, isRead));
-      }
-    };
-    if (!batch.hasEntries && (batch.isUnused || io.isHole(leg, range))) {
-      this.mirror.loop.defer({ complete: () => onDone(ERRNO.OK) });
-    } else if (batch.isUnused) {
-      io.reserve(sectorsToBytes(range.sectors)).fill(0, 0, sectorsToBytes(range.sectors));
-      merge(ERRNO.OK);
-    } else io.start(leg, REQ_OP.READ, range, onRead);
+    this.mirror.updateQueue.requestBackgroundUpdate({ requiredVersion: 0, onCommitted });
   }
 
   /**
@@ -440,6 +465,7 @@ export class ChecksumWriteback {
     );
   }
 
+  /** Notes that a flush of all legs begins, which covers every unit that has been written so far. */
   onFlushStarted(): void {
     const { flushing, unflushed } = this;
     if (flushing.count > 0) unflushed.addAll(flushing);
@@ -449,13 +475,14 @@ export class ChecksumWriteback {
     this.backfill.onFlushStarted();
   }
 
+  /** Notes that the flush has succeeded. Returns true if that has made the checksums of a leg valid. */
   onFlushed(): boolean {
     this.flushing.clearAll();
     return this.backfill.onFlushed();
   }
 
   /**
-   * Handles a flush or FUA write that failed on all in-sync legs, and may have dropped the
+   * Handles a failed sync: a flush or FUA write that failed on all in-sync legs, and may have dropped the
    * unflushed checksums. Their dirty regions become suspect, because the legs may have kept older
    * checksums. Their clean regions can at worst have lost checksums that the scanner had added.
    */
@@ -476,6 +503,27 @@ export class ChecksumWriteback {
     this.scheduleIfNeeded();
   }
 
+  private get hasWork(): boolean {
+    const { backfill } = this;
+    if (!this.state.table.isEmpty || backfill.hasWork || this.needsFlush) return true;
+    return this.unitRepair.hasWork || this.disabledCount > this.recordedDisabledCount;
+  }
+
+  private get needsFlush(): boolean {
+    const { backfill } = this;
+    return backfill.needsFlush || (backfill.hasValidLeg && this.state.coverage.needsFlush);
+  }
+
+  private computeDelayMs(): number {
+    return Math.max(this.delayMs, Math.min(MAX_BACKOFF_MS, this.delayMs * 2 ** this.failedPasses));
+  }
+
+  /** Stands in for I/O that is not needed, so that a batch always ends from the event loop. */
+  private waitForLoop(): Task {
+    return awaitCallback(this.mirror.loop, (done) => done());
+  }
+
+  /** Returns the first region whose checksums lie in the unit. */
   private getFirstRegion(unit: number): number {
     return this.mirror.sectorToRegion(unit * DATA_PER_UNIT);
   }
@@ -484,4 +532,8 @@ export class ChecksumWriteback {
     const end = Math.min(this.mirror.sectors, (unit + 1) * DATA_PER_UNIT);
     return this.mirror.sectorToRegion(end - 1);
   }
+}
+
+function classifyBatch({ units }: Batch): 'short' | 'long' {
+  return units <= MAX_SHORT_BATCH_UNITS ? 'short' : 'long';
 }

@@ -278,7 +278,7 @@ export const CHECKSUM_MUTANTS: readonly Mutant[] = [
       ({ comparison }, call) => (comparison.areEqual ? [] : call()),
     ),
   ),
-  defineMutant('mark a region clean before its checksums are on the legs', 3, () =>
+  defineMutant('mark a region clean before its checksums are on the legs', 99, () =>
     patchMethod(ChecksumWriteback.prototype, 'hasUnsaved', () => false),
   ),
   defineMutant('trust the checksums of dirty regions after a crash', 5, () =>
