@@ -56,21 +56,24 @@ import { ZeroMap, type ZeroMapOwner } from '../background/zero-map.ts';
  * - `checked`: the whole region was compared.
  * - `unreadable`: no comparison was possible, because the region is inconsistent and its resync
  *   failed, or because all legs are unreachable.
- * - `interrupted`: the region was not finished, because the mirror is stopping or too few legs have
+ * - `unfinished`: the comparison ended early, because the mirror is stopping or too few legs have
  *   a current copy.
  */
-export type ScrubOutcome = 'checked' | 'unreadable' | 'interrupted';
+export type ScrubOutcome = 'checked' | 'unreadable' | 'unfinished';
 
 export type RepairSource = 'none' | 'majority' | Leg;
 
 interface RegionScrubberOwner {
-  readonly repair: RepairSource;
-  /** True if the specified source leg is also used where no leg matches the checksum. */
-  readonly acceptsBadBlocks: boolean;
-  readonly findings: ScrubFindings;
+  /** The latest pass (scrub-pass.ts). A region keeps the values that it found at its start. */
+  readonly pass: {
+    readonly repair: RepairSource;
+    /** True if the specified source leg is also used where no leg matches the checksum. */
+    readonly acceptsBadBlocks: boolean;
+    readonly isAutomatic: boolean;
+    readonly findings: ScrubFindings;
+  };
   /** The slots of the legs that count toward a majority. */
   readonly voters: readonly number[];
-  readonly isAutomatic: boolean;
   readonly minLegs: number;
   /** True if the mirror is stopping, so that regions in progress should end as soon as possible. */
   readonly isShuttingDown: boolean;
@@ -147,7 +150,7 @@ export class RegionScrubber
   constructor(mirror: RepairContext, scrub: RegionScrubberOwner) {
     this.mirror = mirror;
     this.scrub = scrub;
-    this.findings = scrub.findings;
+    this.findings = scrub.pass.findings;
     this.comparison = new LegComparison(mirror, this);
     this.repairWriter = new RepairWriter(mirror, this);
     this.zeroMap = new ZeroMap(this, mirror.clock, mirror.blockSectors);
@@ -167,10 +170,10 @@ export class RegionScrubber
     assert(!this.isBusy, 'a region is being scrubbed already');
     this.isBusy = true;
     this.region = region;
-    this.findings = this.scrub.findings;
-    this.repair = this.scrub.repair;
-    this.acceptsBadBlocks = this.scrub.acceptsBadBlocks;
-    this.usesVotes = !this.scrub.isAutomatic;
+    this.findings = this.scrub.pass.findings;
+    this.repair = this.scrub.pass.repair;
+    this.acceptsBadBlocks = this.scrub.pass.acceptsBadBlocks;
+    this.usesVotes = !this.scrub.pass.isAutomatic;
     this.sector = region * this.mirror.regionSectors;
     this.maxChunkSectors = Infinity;
     this.canWrite = true;
@@ -259,11 +262,11 @@ export class RegionScrubber
 
   /**
    * Compares the rest of the region without writing, so that its mismatches are still reported. The
-   * findings are marked as partial.
+   * findings are marked as inconclusive.
    */
   private continueWithoutRepair(): void {
     this.canWrite = false;
-    this.findings.isPartial = true;
+    this.findings.isInconclusive = true;
     this.readChunk();
   }
 
@@ -274,17 +277,17 @@ export class RegionScrubber
   private readChunk(): void {
     const { mirror } = this;
     if (this.scrub.isShuttingDown) {
-      this.finish('interrupted');
+      this.finish('unfinished');
       return;
     }
     this.passOnErrorsOfEjectedLegs();
     const legs = this.listComparableLegs();
     if (legs.length < this.scrub.minLegs) {
       this.findings.addOutOfSync(this.lockRequest.end - this.sector);
-      this.finish('interrupted');
+      this.finish('unfinished');
       return;
     }
-    if (legs.length < mirror.legs.length) this.findings.hasSkipped = true;
+    if (legs.length < mirror.legs.length) this.findings.hasOmittedData = true;
     if (!this.lockRequest.exclusive && !this.skipHoles(legs)) return;
     const remainingSectors = this.lockRequest.end - this.sector;
     if (remainingSectors === 0) {
@@ -484,7 +487,7 @@ export class RegionScrubber
     this.repairsBySource.clear();
     const first = errors.indexOf(ERRNO.OK);
     if (first < 0 || first >= legs.length) {
-      this.findings.isPartial = true;
+      this.findings.isInconclusive = true;
       this.mismatches = [{ sector, sectors, groups: [], noCorrectCopy: true, repaired: false }];
       // Without a checksum, a listed block would stay bad even if a leg could read it again.
       if (

@@ -37,15 +37,19 @@ export class ScrubFindings {
   holeSectors = 0;
   outOfSyncSectors = 0;
   /**
-   * True if some range could not be checked, or could not be marked as dirty for a repair.
+   * True if some range got no verdict, because it could not be compared at all, or could not be marked as
+   * dirty for a repair. Mismatches of earlier scrubs may remain there.
    */
-  isPartial = false;
+  isInconclusive = false;
   /** True if a range was left out on some leg. An unreadable block is a finding, and does not count. */
-  hasSkipped = false;
+  hasOmittedData = false;
   mismatchedSectors = 0;
   repairedSectors = 0;
   unreadableSectors = 0;
   rewrittenSectors = 0;
+  /** The number of `scrub-mismatch` events so far. */
+  mismatchEvents = 0;
+  /** The slots of the legs for which `leg-repaired` has been emitted. */
   readonly repairedLegs = new Set<number>();
   readonly mismatches: ScrubMismatch[] = [];
   readonly unreadable: UnreadableRange[] = [];
@@ -78,19 +82,20 @@ export class ScrubFindings {
   }
 
   /**
-   * Counts sectors that were skipped because fewer than two legs have a current copy, and marks the
-   * findings as partial. The sectors also count as checked. The resync, not the scrub, repairs
-   * them.
+   * Counts sectors that were skipped because fewer than two legs have a current copy, which makes the
+   * scrub incomplete and inconclusive. The sectors also count as checked. The resync, not the scrub,
+   * repairs them.
    */
   addOutOfSync(sectors: number): void {
     this.checkedSectors += sectors;
     this.outOfSyncSectors += sectors;
-    this.isPartial = this.hasSkipped = true;
+    this.hasOmittedData = true;
+    this.isInconclusive = true;
   }
 
   /**
    * Restores the counts from a checkpoint. A checkpoint does not include the lists of ranges,
-   * `outOfSyncSectors`, `isPartial` or `hasSkipped`, so those keep their initial values.
+   * `outOfSyncSectors`, `isInconclusive` or `hasOmittedData`, so those keep their initial values.
    */
   restore(checkpoint: ScrubCheckpoint, checkedSectors: number): void {
     this.checkedSectors = checkedSectors;

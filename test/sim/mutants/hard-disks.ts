@@ -7,7 +7,7 @@ import { LegIoAccounting } from '../../../core/mirror/legs/io-accounting.ts';
 import { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { CopySourceSelector } from '../../../core/mirror/resync/copy-source.ts';
 import { RegionScrubber } from '../../../core/mirror/scrub/scrub-region.ts';
-import { Scrub } from '../../../core/mirror/scrub/scrub.ts';
+import { ScrubPass } from '../../../core/mirror/scrub/scrub-pass.ts';
 import { ReAddBackoff } from '../../../daemon/devices/membership/backoff.ts';
 import { runLateErrors, runPausedRebuild } from '../scenarios/hard-disks.ts';
 import { mutantFactory, patchMethod, type Mutant } from './inject.ts';
@@ -32,7 +32,7 @@ export const HARD_DISK_MUTANTS: readonly Mutant[] = [
     patchMethod(ChecksumUnitRepair.prototype, 'add', () => undefined),
   ),
   lateErrorMutant('count a scrub without one leg as complete', 8, () =>
-    patchMethod(Scrub.prototype, 'isIncomplete', () => false),
+    patchMethod(ScrubPass.prototype, 'isIncomplete', () => false),
   ),
   lateErrorMutant('search for a slow bad block in a scrub by halving', 2, () =>
     patchMethod(RegionScrubber.prototype, 'rememberSlowErrors', () => undefined),
