@@ -513,6 +513,10 @@ export class MirrorDevice {
 
   /** Returns the mirror's current state, as the next superblock update records it. */
   buildUpdate(): SuperblockUpdate {
+    assert(
+      this.zeroing.isRecorded || this.dirtyLog.unzeroed.sectors === 0,
+      'zeroing rule 7: a superblock omits the flag although space is unzeroed',
+    );
     return {
       generation: this.updateQueue.generation,
       clean: this.updateQueue.isClean,

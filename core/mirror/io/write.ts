@@ -239,9 +239,14 @@ export class MirrorWrite
   /** Asserts what must hold for as long as the legs can differ because of this write. */
   private assertProtected(): void {
     assert(this.lockRequest.isGranted, 'D7: a write is in flight without its range lock');
-    const { dirtyState } = this.mirror.dirtyLog;
+    const { dirtyState, unzeroed } = this.mirror.dirtyLog;
     for (let region = this.firstRegion; region <= this.lastRegion; region += 1)
       assert(!dirtyState.isCleanOrClearing(region), 'D3: a write is in flight in a clean region');
+    const { op, sector, sectors } = this.bio!;
+    assert(
+      op === REQ_OP.DISCARD || unzeroed.countStored(sector, sectors) === sectors,
+      'zeroing rule 2: a write is in flight in unzeroed space',
+    );
   }
 
   /** Called when the write has completed on all legs. Performs steps 4 and 5. */

@@ -1,6 +1,6 @@
 // Zeroes several ranges of a mirror, and then records all of them as zeroed with one flush (README.md).
 
-import { getItem } from '../../base/assert.ts';
+import { assert, getItem } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import type { Bio } from '../../block/bio.ts';
 import { awaitCallback, runParallel, type Task } from '../../block/task.ts';
@@ -93,6 +93,10 @@ export class ZeroingBatch implements StoredPayload {
     writeTo: (legs: readonly Leg[]) => Task<readonly number[]>,
   ): Task<number> {
     const { mirror } = this;
+    assert(
+      mirror.dirtyLog.unzeroed.countMasked(range.firstSector, range.sectors) === range.sectors,
+      'zeroing rule 2: a batch overwrites space that clients can read',
+    );
     const legs = mirror.legs.filter((leg) => this.hasAllZeros(leg));
     if (legs.length === 0) return ERRNO.OK;
     const errnos = yield* writeTo(legs);
@@ -113,13 +117,21 @@ export class ZeroingBatch implements StoredPayload {
   }
 
   private record(): void {
-    const { legs, regionStates, dirtyLog } = this.mirror;
+    const { legs, regionStates, dirtyLog, updateQueue } = this.mirror;
     if (this.isOutdated) return;
+    assert(
+      !updateQueue.isClean,
+      'zeroing rule 3: the map changes while the mirror is marked as clean',
+    );
     this.isRecorded = true;
     const missing = legs.filter((leg) => !this.hasAllZeros(leg));
     for (const [region, code] of this.codes) {
       for (const leg of missing) regionStates.onWriteMissed(leg, region, region);
       dirtyLog.markZeroed(region, code);
+      assert(
+        dirtyLog.dirtyState.isBeingMarked(region),
+        'zeroing rules 2 and 3: a region accepts writes before its new map is stored',
+      );
     }
   }
 }

@@ -70,7 +70,7 @@ export const ZEROING_MUTANTS: readonly Mutant[] = [
       return ERRNO.OK;
     });
   }),
-  defineLegMutant('a rebuild leaves space unzeroed without setting the flag', 330, () => {
+  defineLegMutant('a rebuild leaves space unzeroed without setting the flag', 1, () => {
     patchMethod<Zeroing>(
       Zeroing.prototype,
       'markUnwrittenAsUnzeroed',
