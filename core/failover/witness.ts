@@ -9,6 +9,7 @@
  */
 import * as z from 'zod';
 
+import { assert } from '../base/assert.ts';
 import { hasControlChars } from '../base/control-chars.ts';
 import { ControlError } from '../control/error.ts';
 import { findPeerHost } from '../control/leg-name.ts';
@@ -281,7 +282,13 @@ export class VolumeWitness {
       readMirror: () => ports.readMirror(),
       // Only a forwarder takes over, and it has no mirror.
       removeMirror: () => Promise.resolve(),
-      startMirror: (entry, onPeerLoss) => ports.startMirror(entry, onPeerLoss),
+      startMirror: (entry, onPeerLoss) => {
+        assert(
+          entry.status.inSync.some((leg) => this.isOwnLeg(leg)),
+          'failover vote: a host takes over although its own leg is not listed',
+        );
+        return ports.startMirror(entry, onPeerLoss);
+      },
       confirmFenced: (args) => ports.confirmFenced(args),
     };
   }
@@ -293,12 +300,24 @@ export class VolumeWitness {
       const fields = change(entry);
       if (fields === undefined) return entry;
       const status = { ...entry.record, ...fields };
+      this.assertMayReplace(entry.record, status);
       if (!(await this.write(reading, status))) continue;
       // The answers may have come from a process that has replaced the member at the same address.
       await reading.member.verifyRun();
       return { status };
     }
     throw createConflictError();
+  }
+
+  /** Asserts the rules of the protocol (README.md) for a change of a record that has a vote. */
+  private assertMayReplace(record: WitnessRecord, next: WitnessRecord): void {
+    const { node } = this.ports;
+    assert(next.primary === node, 'failover rule 1: a host writes another host as the primary');
+    assert(
+      next.epoch > record.epoch || isPrimary({ status: record }, node, next.epoch),
+      'failover rules 1 and 3: a host changes the record of another mirror without a higher epoch',
+    );
+    assert(next.inSync.length > 0, 'failover rule 3: the record lists no leg');
   }
 
   /** Reads the record from the first member that answers, and prefers a member that the record names. */

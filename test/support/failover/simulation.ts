@@ -13,6 +13,7 @@
  */
 import { setImmediate as settle } from 'node:timers/promises';
 
+import { AssertionError } from '../../../core/base/assert.ts';
 import type { Mirror, Ports, Entry } from '../../../core/failover/protocol.ts';
 import { Prng } from '../util/prng.ts';
 
@@ -299,7 +300,11 @@ export abstract class FailoverSimulation {
     add(kind, `starts to ${name}`, () => {
       const finish = () => this.busyLanes.delete(lane);
       this.busyLanes.add(lane);
-      task().then(finish, finish);
+      task().then(finish, (error: unknown) => {
+        // Tasks fail all the time, by refusal or timeout, but never by an assertion.
+        if (error instanceof AssertionError) this.violation ??= error.message;
+        finish();
+      });
     });
   }
 
