@@ -56,7 +56,7 @@ export class MirrorStateFile {
   private olderCopy: SuperblockCopy | null = null;
   /** The write in progress, and possibly one more that waits for it. */
   private readonly writes: PendingWrite[] = [];
-  private onDrained: (() => void) | null = null;
+  private readonly drainWaiters: (() => void)[] = [];
 
   constructor(device: BlockDevice) {
     this.device = device;
@@ -81,21 +81,16 @@ export class MirrorStateFile {
 
   /** Calls `done` when no write is in progress or waiting, which may be at once. */
   drain(done: () => void): void {
-    if (this.writes.length > 0) this.onDrained = done;
+    if (this.writes.length > 0) this.drainWaiters.push(done);
     else done();
   }
 
-  /** Runs the oldest of `writes`. Afterward, starts the next one or notifies the caller of `drain`. */
+  /** Runs the oldest of `writes`. Afterward, starts the next one or notifies the callers of `drain`. */
   private startOldestWrite(): void {
     runTaskNow(this.run(getItem(this.writes, 0)), () => {
       this.writes.shift();
-      if (this.writes.length > 0) {
-        this.startOldestWrite();
-        return;
-      }
-      const { onDrained } = this;
-      this.onDrained = null;
-      onDrained?.();
+      if (this.writes.length > 0) this.startOldestWrite();
+      else for (const done of this.drainWaiters.splice(0)) done();
     });
   }
 

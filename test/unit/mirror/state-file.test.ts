@@ -63,6 +63,16 @@ describe('MirrorStateFile', () => {
     expect(readSequences()).toEqual([9, 9]);
   });
 
+  it('notifies every caller that waits for its writes, such as a suspension and a release', () => {
+    const { loop, device, write } = createFixture();
+    const file = new MirrorStateFile(device);
+    const notified: string[] = [];
+    write(file, 7);
+    for (const caller of ['suspend', 'release']) file.drain(() => notified.push(caller));
+    runUntilIdle(loop);
+    expect(notified).toEqual(['suspend', 'release']);
+  });
+
   it('keeps the superblock from an earlier daemon intact if a write fails', () => {
     const { loop, device, readSequences, write } = createFixture();
     write(new MirrorStateFile(device), 7);
