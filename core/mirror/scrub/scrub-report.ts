@@ -105,14 +105,11 @@ export class ScrubFindings {
     this.unreadableSectors = checkpoint.unreadableSectors;
     this.ranges = checkpoint.ranges;
   }
+}
 
-  /**
-   * Sorts the lists by sector, because regions are scrubbed in parallel and finish in any order.
-   */
-  sort(): void {
-    this.mismatches.sort((a, b) => a.sector - b.sector);
-    this.unreadable.sort((a, b) => a.sector - b.sector);
-  }
+/** Returns a sorted copy of a list of findings, because regions are scrubbed in parallel and finish in any order. */
+export function sortBySector<T extends { readonly sector: number }>(ranges: readonly T[]): T[] {
+  return [...ranges].sort((a, b) => a.sector - b.sector);
 }
 
 /**

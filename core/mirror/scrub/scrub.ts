@@ -32,7 +32,7 @@ import type { RepairContext } from '../state.ts';
 import { RequiredScrub } from './required-scrub.ts';
 import { ScrubPass, type EndedState } from './scrub-pass.ts';
 import { RegionScrubber, type RepairSource, type ScrubOutcome } from './scrub-region.ts';
-import type { ScrubCheckpoint, ScrubFindings, ScrubRepair } from './scrub-report.ts';
+import { sortBySector, type ScrubCheckpoint, type ScrubFindings, type ScrubRepair } from './scrub-report.ts';
 import { UnwrittenSkipper } from './skip-unwritten.ts';
 
 /**
@@ -454,7 +454,6 @@ export class Scrub {
   status(): MirrorScrubStatus | null {
     const { state, findings, repair, isIncomplete, differingSectors } = this.pass;
     if (state.phase === 'new') return null;
-    findings.sort();
     const doneBytes = sectorsToBytes(findings.checkedSectors);
     const totalBytes = sectorsToBytes(this.mirror.sectors);
     const speed = this.isRunning
@@ -482,8 +481,8 @@ export class Scrub {
       unreadableSectors: findings.unreadableSectors,
       ...(findings.rewrittenSectors > 0 && { rewrittenSectors: findings.rewrittenSectors }),
       mismatchedRanges: findings.ranges,
-      mismatches: [...findings.mismatches],
-      unreadable: [...findings.unreadable],
+      mismatches: sortBySector(findings.mismatches),
+      unreadable: sortBySector(findings.unreadable),
     };
   }
 
