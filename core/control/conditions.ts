@@ -219,7 +219,7 @@ export function checkAttachment(
   }
 }
 
-/** Returns the condition of a device that is attached, or set up to attach at boot, but that the daemon does not know. */
+/** Returns the condition of an unknown device that is attached, or set up to attach at boot. */
 export function describeUnknownDevice(name: string): Condition {
   const advice = advise(
     'this host expects the device as an attached disk, but dmiod has no record of it. ' +

@@ -162,9 +162,11 @@ export class StateCache {
       const error = await update.write().then(() => null, describeError);
       // The outcome of a newer update decides about the copy and the error.
       if (this.isClosed || this.unwritten.get(path) !== update) return;
-      if (error === null) return this.markWritten(path, update.content);
-      this.copies.keepAfterFailure(path, update.content);
-      this.setError(path, error);
+      if (error === null) this.markWritten(path, update.content);
+      else {
+        this.copies.keepAfterFailure(path, update.content);
+        this.setError(path, error);
+      }
     });
   }
 

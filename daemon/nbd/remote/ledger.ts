@@ -200,9 +200,9 @@ class ConnectionLedger {
     const connections = [...this.connections];
     const content = connections.length === 0 ? null : { format: 1, bootId, network, connections };
     const bytes = content && Buffer.from(`${JSON.stringify(content)}\n`);
-    if (this.cache !== undefined) return this.cache.save(path, bytes);
     try {
-      writeVolatileJson(path, content);
+      if (this.cache === undefined) writeVolatileJson(path, content);
+      else this.cache.save(path, bytes);
     } catch (error) {
       const why = describeError(error);
       this.log.warn(
