@@ -3,25 +3,34 @@
  * legs. This background task is independent of the write-intent bitmap, so checksums reach the legs
  * about a second after a write, however long a region stays dirty.
  *
- * In this file, sectors are counted within the checksum area. A unit is 8 sectors, or 1024
- * checksums. A batch is a series of adjacent units, which takes one read and one write on each leg.
+ * Terms:
+ *
+ * - A *unit* is 8 sectors of a leg's checksum area, or 1024 checksums. A *batch* is a series of adjacent units, which
+ *   takes one read and one write on each leg. Parameters count sectors within that area.
+ * - A pending change is either an *entry* with new checksums, or a *hole*, for data that has been deallocated.
+ * - A leg has *valid* checksums if its superblock says so. The others need a *backfill*, which copies the whole area
+ *   from a leg with valid checksums, or zeroes it if there is no such leg.
+ * - The *coverage* (coverage.ts) tracks two kinds of regions. In an *uncovered* one, some written blocks have no
+ *   checksum until a background scanner adds it. In a *suspect* one, a checksum may be out of date.
+ * - A *failed sync* is a flush or FUA write that has failed on all in-sync legs.
  *
  * The work is done in passes, one at a time, so that nothing else writes to a unit between the read and
  * the write of its batch. `runPass` has these steps:
  *
- * 1. Lend the checksum areas to the callers of `takeTurn`.
+ * 1. Lend the checksum areas to the callers of `takeTurn`, such as a resize that has to move them.
  * 2. Rewrite the units that a leg could not read (unit-repair.ts).
- * 3. Continue the backfill, which copies the whole area to legs without valid checksums (backfill.ts).
+ * 3. Continue the backfill (backfill.ts).
  * 4. Write all pending units in ascending order, several batches at a time. A unit leaves the table
  *    only when every leg with valid checksums has received it.
- * 5. Flush the legs, but only if that completes a backfill, or the coverage of the whole mirror with
- *    checksums (coverage.ts). Otherwise the checksums become durable with the next flush of a client or
- *    of the bitmap cleaner, and `hasUnsaved` keeps their regions dirty until then.
+ * 5. Flush the legs, but only if that makes a leg's checksums valid, or lets the superblock say that no region is
+ *    uncovered. Otherwise the checksums become durable with the next flush of a client or of the bitmap cleaner, and
+ *    `hasUnsaved` keeps their regions dirty until then.
  * 6. Request a superblock update if the checksums of a leg have been disabled.
  *
- * An I/O error here never fails a leg. If another leg has stored the batch, the failing leg's
- * checksums are disabled. Otherwise the batch stays pending, because the error may be temporary.
- * Only if the table fills up in that state are the checksums given up, so that writes can continue.
+ * An error in the checksum area never fails a leg, although the flush of step 5 can. If another leg has stored the
+ * batch, the failing leg's checksums are disabled. If the batch has failed on every leg with valid checksums, it stays
+ * pending, because the error may be temporary. Only if the table fills up in that state are the checksums given up,
+ * so that writes can continue.
  */
 
 import { assert } from '../../base/assert.ts';
@@ -50,15 +59,15 @@ import { ChecksumUnitRepair } from './unit-repair.ts';
 
 const MAX_BATCH_UNITS = 32;
 /**
- * The limits on the batches in flight, of which the short ones need little memory. Scattered writes produce
- * many short batches. A hard disk handles those in one sweep if it gets them together, whereas each further
+ * The limits on the batches in flight. Short batches need little memory, so more are allowed. Scattered writes
+ * produce many of them. A hard disk handles those in one sweep if it gets them together, whereas each further
  * round of requests makes it seek from the clients' data to the checksums and back.
  */
 const MAX_BATCHES_IN_FLIGHT = { short: 256, long: 32 };
 const MAX_SHORT_BATCH_UNITS = 4;
-/** The number of backfill requests after which a pass continues with the pending checksums. */
+/** The number of chunks (requests of a backfill) after which a pass continues with the pending checksums. */
 const BACKFILL_CHUNKS_PER_PASS = 64;
-/** The number of backfill requests after which `mustBackfillYield` can ask for pauses. */
+/** The number of chunks after which `mustBackfillYield` can ask for pauses. */
 const BACKFILL_CHUNKS_WITHOUT_PAUSE = 16;
 /** With one chunk after each pause, a backfill beside writes runs at the default minimum rate of a resync. */
 const BACKFILL_PAUSE_MS = 250;
@@ -71,7 +80,7 @@ interface Batch {
   readonly units: number;
   /** False if all pending changes of the batch are holes. */
   readonly hasEntries: boolean;
-  /** True if the legs are known to store no checksums for written data in the batch. */
+  /** True if the batch is in `unusedUnits`, so that what the legs store there need not be read. */
   readonly isUnused: boolean;
 }
 
@@ -88,7 +97,7 @@ export class ChecksumWriteback {
   private readonly delayMs: number;
   /** The transfers that can be reused, separated by the size of their buffers. */
   private readonly idleIos = { short: [] as ChecksumIo[], long: [] as ChecksumIo[] };
-  /** The units whose data had never been written at assembly, and that have not been stored since. */
+  /** The units whose data had never been written at assembly, and that no write has been started for. */
   private readonly unusedUnits: RegionBitset;
   /** The units written since the latest flush of all legs began. */
   private unflushed: RegionBitset;
@@ -150,7 +159,10 @@ export class ChecksumWriteback {
     if (this.hasWork) this.schedule();
   }
 
-  /** Rewrites an unreadable range without the usual delay, because each further read can block the disk. */
+  /**
+   * Queues an unreadable range for step 2, and starts a pass at once unless one is running, because each further
+   * read of that range can block the disk.
+   */
   repairSoon(leg: Leg, range: SectorRange): void {
     if (this.mirror.limits.readOnly) return;
     this.unitRepair.add(leg, range);
@@ -169,8 +181,8 @@ export class ChecksumWriteback {
   }
 
   /**
-   * Writes everything that is pending now, and completes all backfills. `done` receives 0, or an
-   * errno if a backfill has to be retried later.
+   * Runs passes until all backfills have been copied, for the promotion of a leg. `done` receives 0, or an errno if a
+   * backfill has to be retried later. A batch that fails meanwhile stays pending, and is not reported.
    */
   drain(done: Callback): void {
     const { failedSyncCount } = this;
@@ -239,7 +251,7 @@ export class ChecksumWriteback {
     const isSuccess = backfillErrno === ERRNO.OK && isAllStored && flushErrno === ERRNO.OK;
     this.failedPasses = isSuccess ? 0 : this.failedPasses + 1;
 
-    this.recordDisabledLegs();
+    this.recordDisabledChecksums();
     for (const done of waiters) done(backfillErrno);
     return isSuccess;
   }
@@ -353,7 +365,7 @@ export class ChecksumWriteback {
     const idleIos = this.idleIos[classifyBatch(batch)];
     const io = idleIos.pop() ?? new ChecksumIo(this.mirror);
     let errno: number = ERRNO.OK;
-    // A hole in the data needs no checksums where the leg stores none.
+    // A batch of holes changes nothing where the leg stores no checksums.
     if (!batch.hasEntries && (batch.isUnused || io.isHole(leg, range))) yield* this.waitForLoop();
     else errno = yield* this.readMergeWrite(io, leg, batch, range);
     idleIos.push(io);
@@ -431,16 +443,17 @@ export class ChecksumWriteback {
   /** Performs step 5, and returns 0 or an errno. */
   private *flushIfNeeded(): Task<number> {
     if (this.isPaused || !this.needsFlush) return ERRNO.OK;
-    // Each failed flush makes the resync rewrite the lost writes again, so let that work finish.
+    // The resync is rewriting the writes that a failed sync has lost. Another failed flush would restart that work, so
+    // fail this pass instead, which postpones the flush.
     if (this.mirror.regionStates.hasLostWrites()) return ERRNO.EIO;
     return yield* awaitCallbackNow<number>((done) => this.mirror.flush(done));
   }
 
   /**
    * Performs step 6, without waiting for the update. Passes repeat until an update has committed, so
-   * this pass counts as failed, which makes them back off.
+   * this pass is added to `failedPasses`, which at least doubles the delay before the next one.
    */
-  private recordDisabledLegs(): void {
+  private recordDisabledChecksums(): void {
     const { disabledCount } = this;
     if (this.isPaused || disabledCount === this.recordedDisabledCount) return;
     this.failedPasses += 1;
@@ -467,6 +480,7 @@ export class ChecksumWriteback {
 
   /** Notes that a flush of all legs begins, which covers every unit that has been written so far. */
   onFlushStarted(): void {
+    // The sets swap roles. After a failed flush, `flushing` still has units, which this flush covers too.
     const { flushing, unflushed } = this;
     if (flushing.count > 0) unflushed.addAll(flushing);
     flushing.clearAll();
@@ -482,9 +496,9 @@ export class ChecksumWriteback {
   }
 
   /**
-   * Handles a failed sync: a flush or FUA write that failed on all in-sync legs, and may have dropped the
-   * unflushed checksums. Their dirty regions become suspect, because the legs may have kept older
-   * checksums. Their clean regions can at worst have lost checksums that the scanner had added.
+   * Handles a failed sync, which may have dropped the unflushed checksums. All of their regions become uncovered.
+   * `distrust` also makes the dirty ones suspect, because the legs may have kept older checksums there. A clean
+   * region can at worst have lost checksums that the scanner had added.
    */
   handleFailedSync(): void {
     const { coverage, cache } = this.state;

@@ -81,7 +81,7 @@ export class RequiredScrub {
    * Clears the flag of the legs that the scrub has checked completely. If `hadMismatches` says that
    * an earlier scrub left mismatches, sets the flag on the other legs, because they may hold those.
    */
-  onPassComplete(hadMismatches: boolean): void {
+  onConclusivePass(hadMismatches: boolean): void {
     for (const leg of this.mirror.legs) {
       const isChecked = this.isChecked(leg);
       // A scrub that continued after a restart does not know which legs it has checked.

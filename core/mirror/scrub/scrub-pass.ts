@@ -4,13 +4,13 @@
  *
  * A pass that reaches the last region can still fall short in two independent ways:
  *
- * - It is *incomplete* if it has not read every range on every leg (invariant I20). Such a pass
+ * - It is *incomplete* if it has not tried to read every range on every leg (invariant I20). Such a pass
  *   reports its findings, but does not update the date of the last scrub.
- * - It is *inconclusive* (`ScrubFindings.isInconclusive`) if some range got no verdict. Such a pass
- *   cannot show that the mismatches of earlier passes are gone, and gives no leg a vote.
+ * - It is *inconclusive* (`ScrubFindings.isInconclusive`) if for some range it cannot say whether the legs agree.
+ *   Such a pass cannot show that the mismatches of earlier passes are gone, and gives no leg a vote.
  *
  * For example, a pass over legs A and B while C is missing is only incomplete. A pass that meets a
- * block which no leg can read is only inconclusive.
+ * block for which every leg returns an error is only inconclusive. A pass that has to omit a region is both.
  */
 
 import { assert } from '../../base/assert.ts';
@@ -144,17 +144,19 @@ export class ScrubPass {
   }
 
   /**
-   * The number of sectors that are known to differ. The count from earlier passes remains the lower
-   * bound until a conclusive pass is done.
+   * The number of sectors that are known to differ. `priorMismatchSectors` is the lower
+   * bound, because this pass may not have reached the earlier mismatches yet.
    */
   get differingSectors(): number {
     return Math.max(this.priorMismatchSectors, this.findings.differingSectors);
   }
 
   /**
-   * Returns the checkpoint of the pass. A checkpoint cannot say that a pass is incomplete or inconclusive.
-   * If forgetting that would record a wrong date or discard earlier mismatches, the checkpoint therefore
-   * describes an empty pass at region 0, which keeps only the number of differing sectors.
+   * Returns the checkpoint of the pass. A failed pass is stored as stopped, and so can be continued after a restart.
+   *
+   * A checkpoint cannot say that a pass is incomplete or inconclusive. Continued after a restart, an incomplete pass
+   * would wrongly set the date of the last scrub, and an inconclusive one would discard the earlier mismatches. In
+   * those cases, the checkpoint describes an empty pass at region 0, which keeps only the number of differing sectors.
    * @param region the lowest region that is not finished
    * @param doneAtMs the end time of the last complete pass
    */

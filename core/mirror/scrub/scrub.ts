@@ -12,11 +12,12 @@
  * In a repair by majority, each leg normally has one vote. However, data that a resync has copied
  * is not independent evidence. If leg A is corrupt and a new leg C is resynced from A, then A and C
  * must not outvote the good leg B. A leg therefore loses its vote when it receives such a copy, and
- * regains the vote when a scrub finds all legs equal from the first region to the last.
+ * regains the vote when a scrub finds the in-sync legs equal from the first region to the last.
  *
  * Every superblock update includes a checkpoint with the scrub's position and counts. A scrub
  * requests an update at its start, every minute, and at its end. After a restart of the mirror, a
- * scrub that was running continues by itself, and one that was stopped continues on request.
+ * scrub that was running continues by itself, unless it repairs from a specified leg. One that was stopped
+ * continues on request. An incomplete pass begins at region 0 again (`ScrubPass.toCheckpoint`).
  */
 
 import { assert } from '../../base/assert.ts';
@@ -32,7 +33,12 @@ import type { RepairContext } from '../state.ts';
 import { RequiredScrub } from './required-scrub.ts';
 import { ScrubPass, type EndedState } from './scrub-pass.ts';
 import { RegionScrubber, type RepairSource, type ScrubOutcome } from './scrub-region.ts';
-import { sortBySector, type ScrubCheckpoint, type ScrubFindings, type ScrubRepair } from './scrub-report.ts';
+import {
+  sortBySector,
+  type ScrubCheckpoint,
+  type ScrubFindings,
+  type ScrubRepair,
+} from './scrub-report.ts';
 import { UnwrittenSkipper } from './skip-unwritten.ts';
 
 /**
@@ -50,7 +56,7 @@ const CHECKPOINT_INTERVAL_MS = 60_000;
  */
 export type ScrubRefusal = 'running' | 'no-second-leg' | 'no-majority' | 'leg-not-in-sync';
 
-/** A pause holds back new regions. It belongs to the mirror, and does not change the state of the pass. */
+/** The mirror pauses the scrub while it is suspended. A pause holds back new regions, but the pass stays running. */
 type PauseState =
   | { readonly phase: 'unpaused' }
   /** `done` is called when the regions in progress have finished. */
@@ -61,6 +67,7 @@ type PauseState =
 export class Scrub {
   /** The latest pass. Some regions of the pass before it may still be in progress. */
   pass: ScrubPass;
+  /** Knows which legs have returned so much corrupt data that they need an automatic scrub. */
   readonly required: RequiredScrub;
   private readonly mirror: RepairContext;
   private readonly throttle: ResyncThrottle;
@@ -105,7 +112,10 @@ export class Scrub {
     this.required.kick();
   }
 
-  /** Starts the scrub that `required` asks for, unless a scrub is running. */
+  /**
+   * Starts the scrub that `required` asks for, unless a scrub is running. In an automatic pass, `majority` repairs
+   * only what the checksums decide.
+   */
   private startAutomatically(): void {
     if (!this.isRunning)
       this.start(this.mirror.checksums === null ? 'none' : 'majority', true, true);
@@ -150,8 +160,7 @@ export class Scrub {
     const inSyncLegs = this.listInSyncLegs();
     if (inSyncLegs.length < this.minLegs) return 'no-second-leg';
     const canOutvote = inSyncLegs.length > 2 && this.voters.length > 1;
-    // Allow a repair by majority without enough voters if the mirror has checksums, because
-    // checksums identify the correct copy even while they exist only in memory.
+    // Checksums identify the correct copy without any voters.
     const canDecide = canOutvote || this.mirror.checksums !== null;
     if (repair === 'majority' && !canDecide) return 'no-majority';
     return typeof repair === 'string' || inSyncLegs.includes(repair) ? null : 'leg-not-in-sync';
@@ -261,8 +270,8 @@ export class Scrub {
   }
 
   /**
-   * Emits `leg-repaired` once per leg and pass. A repair of mismatches that an earlier pass has
-   * reported emits nothing, because that repair is the operator's response to the report.
+   * Emits `leg-repaired` once per leg and pass. While mismatches of an earlier pass remain, a repair of a mismatch
+   * emits nothing, because it is taken to be the operator's response to that pass's report.
    */
   onRepaired(leg: Leg, wasUnreadable: boolean): void {
     const { findings, priorMismatchSectors } = this.pass;
@@ -283,8 +292,8 @@ export class Scrub {
   }
 
   /**
-   * Reports a region that could not be compared as unreadable on all in-sync legs, which makes the pass
-   * incomplete and inconclusive. If the region needs a resync, the resync keeps retrying by itself.
+   * Handles a region that could not be compared at all, because its resync has failed or all legs are unreachable.
+   * Lists it as unreadable on all in-sync legs, and makes the pass incomplete and inconclusive.
    */
   private recordUnreadableRegion(region: number): void {
     const { findings } = this.pass;
@@ -317,7 +326,7 @@ export class Scrub {
     const { pass } = this;
     const { findings } = pass;
     const atMs = this.wallClockMs();
-    // Fix the result now, so that it no longer depends on what happens to the legs.
+    // Freeze the result now, so that it no longer depends on what happens to the legs.
     findings.hasOmittedData = pass.isIncomplete;
     if (!pass.isIncomplete) this.lastCompleteAtMs = atMs;
 
@@ -325,7 +334,7 @@ export class Scrub {
     if (findings.isInconclusive) pass.priorMismatchSectors = unrepairedSectors;
     else {
       pass.priorMismatchSectors = 0;
-      this.required.onPassComplete(unrepairedSectors > 0);
+      this.required.onConclusivePass(unrepairedSectors > 0);
       if (findings.differingSectors === 0) for (const leg of pass.voteCandidates) leg.grantVote();
     }
     this.endPass({ phase: 'done', atMs });
@@ -368,7 +377,7 @@ export class Scrub {
 
   /** Ends the pass because the mirror is stopping, and calls `done` once no region is in progress. */
   shutdown(done: () => void): void {
-    assert(this.onShutdown === null, 'a scrub was stopped twice');
+    assert(this.onShutdown === null, 'a scrub was shut down twice');
     this.onShutdown = done;
     this.required.shutdown();
     if (this.isRunning)
@@ -408,12 +417,12 @@ export class Scrub {
     if (pauseState.phase === 'pausing') pauseState.done();
   }
 
-  /** Keeps the position within a mirror that has shrunk, because a restart discards any other checkpoint. */
+  /** Keeps the position within a mirror that has shrunk, because a restart discards a checkpoint beyond the end. */
   onShrunk(): void {
     this.pass.cursor = Math.min(this.pass.cursor, this.mirror.regions);
   }
 
-  /** Drops the scrubbers of a paused scrub, because they refer to checksums that the mirror has replaced. */
+  /** Drops the scrubbers of a paused scrub, because they refer to the mirror's former checksum object. */
   resetWorkers(): void {
     assert(this.isIdle, 'the checksums were replaced while a region was being scrubbed');
     for (const scrubber of this.scrubbers.splice(0)) scrubber.freeBuffers();

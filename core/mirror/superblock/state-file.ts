@@ -8,7 +8,8 @@
  *
  * `MirrorStateFile.run` performs one write in these steps:
  *
- * 1. Only the first time, read the file and make its newest valid copy durable.
+ * 1. Only the first time, read the file and make its newest valid copy durable. That writes the copy again with
+ *    the same content, which is the one exception to the rule: a torn write of equal bytes changes nothing.
  * 2. Write the new superblock to the older copy with FUA, and report the result to the caller.
  * 3. Write the same superblock to the other copy, so that one corrupt copy loses nothing.
  */
@@ -45,7 +46,7 @@ interface PendingWrite {
 
 /** Writes superblocks to a mirror state file, one at a time. */
 export class MirrorStateFile {
-  /** The error of the last write, or null if that write succeeded. */
+  /** The error of the last write, or null if that write has succeeded up to step 2. */
   errorMessage: StateFileUnwritable | null = null;
   private readonly device: BlockDevice;
   private readonly client: DmIoClient;
@@ -111,14 +112,14 @@ export class MirrorStateFile {
   /**
    * Performs step 1: rewrites the newest valid copy in place, and sets `olderCopy` to the other one. A killed
    * daemon may have left the newest copy only in a volatile cache, so that a power cut during step 2 could
-   * destroy both. Returns 0, or the errno of the rewrite, which the next `write` then repeats.
+   * destroy both. Returns 0, or an errno, in which case the next `write` repeats this step.
    */
   private *makeNewestCopyDurable(): Task<number> {
     const { client, device } = this;
     const copies = yield* readSuperblocks(client, { device, deviceSectors: device.sectors });
     const newest = toLegMetadata(copies);
     if (newest.kind !== 'superblock') {
-      // No valid copy can be read, so there is nothing to protect.
+      // Neither copy is readable and valid, so the next assembly could not use the file as it is.
       this.olderCopy = 'a';
       return ERRNO.OK;
     }
@@ -153,8 +154,8 @@ export class MirrorStateFile {
   }
 
   /**
-   * Updates `errorMessage`, and logs a message if the result differs from the previous one. The owner
-   * also calls this, with ETIMEDOUT, when it stops waiting for a write.
+   * Updates `errorMessage`, and logs a message if the result differs from the previous one. rollback-guard.ts
+   * also calls this, with ETIMEDOUT, when a write is late. It starts no further write before that one has ended.
    */
   reportWriteResult(errno: number): void {
     const path = this.device.name;

@@ -1,17 +1,21 @@
 /**
  * Implements `dmio attach` and `dmio detach`. An attachment connects a device of this daemon to the
- * kernel's nbd driver, so that the device appears as /dev/nbdN. Throughout this file, "device" and
- * `name` refer to the dmiod device, "nbd device" means /dev/nbdN, and `index` is that N. A name can also
- * be that of a snapshot, DEVICE@SNAPSHOT. Each name has at most one attachment.
+ * kernel's nbd driver, so that the device appears as /dev/nbdN. In the comments, "device" and
+ * `name` refer to the dmiod device, "nbd device" means /dev/nbdN, and `index` is that N. Only the key `device` of the
+ * commands' replies is that path. A name can also be DEVICE@SNAPSHOT. Each name has at most one attachment.
  *
  * The system's nbd-client program makes the first connection (connect.ts). From then on, a `Reconnector`
  * replaces any connection that dies. The attachments are recorded in attached.json (attach-state.ts).
  * The kernel keeps an nbd device and queues its I/O while no daemon runs, so the next daemon reads that
  * file and reconnects.
  *
- * Another program can disconnect an nbd device at any time. sysfs shows the PID of the nbd-client that has
- * connected it, so an attachment is "gone" when that PID differs from the recorded one. Queries leave
- * out such an attachment, and change nothing. `forgetGone` removes it.
+ * Another program can disconnect an nbd device at any time. The attachment is then *disconnected*, which is final,
+ * but the kernel keeps the nbd device for as long as it is mounted or open. sysfs shows the PID of the nbd-client that
+ * has connected it, and the attachment is *gone* once that PID differs from the recorded one. Queries leave out an
+ * attachment that is gone, and change nothing. `forgetGone` removes it.
+ *
+ * `IoErrors` (io-errors.ts) remembers failed I/O, with the *recovery* command that attaches the device again. To detect
+ * requests that have timed out in the kernel, `Reconnector.checkIo` compares samples of the nbd device's statistics.
  *
  * A user can also run nbd-client directly. The daemon reports such a manual attachment (manual.ts), but
  * never reconnects, resizes or detaches it.
@@ -96,7 +100,7 @@ export class Attachments {
   private readonly attaching = new Map<string, Promise<unknown>>();
   /** The indexes that those attaches have chosen. */
   private readonly reserved = new Set<number>();
-  /** The names that this daemon has had attached, or has failed to attach. */
+  /** The names that have been attached, or whose attach has failed, since this daemon started. */
   private readonly attempted = new Set<string>();
   private readonly ioErrors: IoErrors;
   private isStopped = false;
@@ -110,7 +114,7 @@ export class Attachments {
       log,
       formatRecovery: (attached) => this.formatAttachCommand(attached),
       onFailedIo: ({ name, index }) => {
-        // A snapshot has no status of its own, and the status of its device reports a dropped snapshot.
+        // A snapshot has no events of its own. Its I/O fails when a full store drops it, which its device reports.
         if (splitSnapshotName(name).snapshot === null) options.onFailedIo(name, nbdPath(index));
       },
     });
@@ -134,7 +138,7 @@ export class Attachments {
       this.track(attached);
       this.attempted.add(name);
       if (this.isGone(attached)) continue;
-      // The previous daemon may have crashed before it could set the limit.
+      // The previous daemon may have crashed before it could limit the dirty pages (queue.ts).
       protectWriteback(index).catch((error: unknown) => {
         log.warn({ device: name, why: describeError(error) }, 'cannot limit the dirty pages');
       });
@@ -242,11 +246,11 @@ export class Attachments {
     requestedIndex: number | undefined,
     wantsReadOnly: boolean,
   ): void {
-    const device = nbdPath(index);
+    const path = nbdPath(index);
     if (isDisconnected) {
       throw new ControlError(
         'busy',
-        `cannot attach ${name}: another program disconnected ${device}, which is still in use. ` +
+        `cannot attach ${name}: another program disconnected ${path}, which is still in use. ` +
           'Unmount or close it, and then try again',
       );
     }
@@ -255,7 +259,7 @@ export class Attachments {
     throw new ControlError(
       'exists',
       `device ${name} is already attached ${isReadOnly ? 'read-only' : 'read-write'} as ` +
-        `${device}. To attach it differently, first run: dmio detach ${shellQuote(name)} --unmount`,
+        `${path}. To attach it differently, first run: dmio detach ${shellQuote(name)} --unmount`,
     );
   }
 
@@ -300,7 +304,8 @@ export class Attachments {
 
   /**
    * Adds a newly connected nbd device to the attachments and to attached.json.
-   * @throws ControlError with code `io`, after disconnecting the nbd device, if the file cannot be written
+   * @throws ControlError with code `io`, after disconnecting the nbd device, if the file cannot be written;
+   *   as `disconnect` if that fails too
    */
   private async record(attached: AttachedDevice): Promise<void> {
     const { name, index, connections } = attached;
@@ -318,8 +323,9 @@ export class Attachments {
   }
 
   /**
-   * Lets a new attachment start without the errors of earlier clients, which would otherwise fail its first
-   * flush (earlier-error.ts) and stay in the status. Returns a warning if those clients may have lost writes.
+   * Lets a new attachment start without the errors of earlier clients. An unreported writeback error of the export
+   * would otherwise fail its first flush (earlier-error.ts), and recorded I/O errors would stay in the status.
+   * Returns a warning if those clients may have lost writes.
    */
   private async clearEarlierErrors({ name, index }: AttachedDevice): Promise<string | null> {
     const { sysfs, log } = this.options;
@@ -355,12 +361,12 @@ export class Attachments {
     return { detached: [nbdPath(attached.index)] };
   }
 
-  /** Detaches a device and its snapshots by force. Used when a device is removed by force. */
-  async forceDetach(name: string): Promise<void> {
-    for (const attached of this.listUsers(name)) await this.detachByForce(attached);
+  /** Detaches a device and its snapshots by force, because the device is being removed. */
+  async detachWithSnapshots(name: string): Promise<void> {
+    for (const attached of this.listWithSnapshots(name)) await this.detachByForce(attached);
   }
 
-  /** Detaches a device that will never start again by force, and has the status report that its I/O has failed. */
+  /** Fails the waiting I/O of a device that will never start again, by detaching it. The status then reports that. */
   async failIo(name: string): Promise<void> {
     const attached = this.find(name)?.attached;
     if (attached === undefined) return;
@@ -383,7 +389,7 @@ export class Attachments {
     // that outlives the daemon at shutdown blocks every reader for the dead-connection timeout.
     const flushError = await file.sync().then(() => null, describeError);
     await this.disconnect(attached).finally(() => file.close());
-    // Remove the links only now, because the kernel keeps the device's content while it is open.
+    // The links go last, because the kernel releases the nbd device only when it is closed.
     await withdrawAttachment(attached);
     if (flushError === null) return;
     throw new ControlError(
@@ -492,7 +498,10 @@ export class Attachments {
     return { kind: 'disconnected', command: detach + attach };
   }
 
-  /** Returns the names of the devices that are attached, or that the host attaches at boot. Omits snapshots. */
+  /**
+   * Returns the names of the devices that are attached, or that the host attaches at boot, without snapshots.
+   * The status lists such a device as failed if the daemon does not know it.
+   */
   async listExpectedDevices(): Promise<readonly string[]> {
     const atBoot = await this.options.listBootAttachments();
     const attached = this.list().map(({ name }) => name);
@@ -506,6 +515,7 @@ export class Attachments {
     return index === undefined ? [] : [nbdPath(index)];
   }
 
+  /** Returns the path of the device's nbd device if that can write, in which case it counts as a writing client. */
   findWritableNbdPath(name: string): string | undefined {
     const index = this.find(name)?.attached.index;
     return index === undefined || this.options.sysfs.isReadOnly(index) ? undefined : nbdPath(index);
@@ -520,7 +530,7 @@ export class Attachments {
   }
 
   /** Returns the attachments of a device and of its snapshots. */
-  listUsers(name: string): readonly (AttachedDevice & { readonly path: string })[] {
+  listWithSnapshots(name: string): readonly (AttachedDevice & { readonly path: string })[] {
     return this.list()
       .filter((attached) => splitSnapshotName(attached.name).device === name)
       .map((attached) => ({ ...attached, path: nbdPath(attached.index) }));
@@ -568,6 +578,7 @@ export class Attachments {
     return reconnector === undefined || this.isGone(reconnector.attached) ? undefined : reconnector;
   }
 
+  /** Also finds an attachment that is gone, because the ends and errors of its connections can arrive late. */
   private findByIndex(index: number | undefined): Reconnector | undefined {
     return [...this.reconnectors.values()].find(({ attached }) => attached.index === index);
   }
@@ -601,6 +612,7 @@ export class Attachments {
     this.reconnectors.delete(name);
     this.updateFinalKillExemption();
     this.save();
+    // Without a failure, the entry has only a sample of the statistics, which is now useless.
     if (this.ioErrors.findRecovery(name) === null) this.ioErrors.forget(name);
   }
 

@@ -19,7 +19,7 @@ export async function create(
 ): Promise<CommandResults['create']> {
   const { name } = args;
   // The kernel would continue the I/O of the earlier device on the new one.
-  const [stale] = manager.has(name) ? [] : attachments.listUsers(name);
+  const [stale] = manager.has(name) ? [] : attachments.listWithSnapshots(name);
   if (stale !== undefined) {
     throw new ControlError(
       'exists',

@@ -59,7 +59,7 @@ export async function remove(
       checkNoClients(entry);
       await checkNoGrownLegs(entry);
     }
-    await attachments.forceDetach(name);
+    await attachments.detachWithSnapshots(name);
     const removed = await (isFailed ? removeFailed(manager, entry) : removeRunning(manager, entry));
     if (!isFailed) await handover.onRemoved(entry);
     await owners.onExportRemoved(name);
@@ -81,7 +81,7 @@ export async function remove(
 
 /** An attached device may be mounted even if the kernel has no NBD connection at the moment. */
 function checkNotAttached(name: string, attachments: Attachments): void {
-  const [attached] = attachments.listUsers(name);
+  const [attached] = attachments.listWithSnapshots(name);
   if (attached === undefined) return;
   const hint = `To remove it anyway, use --force. To detach it first, run: dmio detach ${shellQuote(attached.name)} --unmount`;
   throw new ControlError(

@@ -75,8 +75,8 @@ function createHandover(manager: DeviceManager): Handover {
 }
 
 const NO_ATTACHMENTS: Partial<Attachments> = {
-  listUsers: () => [],
-  forceDetach: () => Promise.resolve(),
+  listWithSnapshots: () => [],
+  detachWithSnapshots: () => Promise.resolve(),
   forgetIoErrors: () => undefined,
 };
 

@@ -18,11 +18,11 @@ const dropped: string[] = [];
 const sizeUpdates: unknown[] = [];
 const attachments: Partial<Attachments> = {
   listNbdPaths: (name) => (name === 'low' ? ['/dev/nbd0'] : []),
-  listUsers: (name) =>
+  listWithSnapshots: (name) =>
     name === 'low' && manager.has(name)
       ? [{ ...({ name } as AttachedDevice), path: '/dev/nbd0' }]
       : [],
-  forceDetach: (name) => Promise.resolve(void dropped.push(name)),
+  detachWithSnapshots: (name) => Promise.resolve(void dropped.push(name)),
   forgetIoErrors: () => undefined,
   propagateSize: (...args) => {
     sizeUpdates.push(args);
