@@ -183,6 +183,6 @@ export async function resumeForShutdown(device: Device, log: Log): Promise<void>
 }
 
 /** Waits for `change`, but no longer than CHANGE_TIMEOUT_MS. The change is not canceled. */
-export async function withChangeTimeout(change: Promise<void>): Promise<void> {
+export async function withChangeTimeout(change: Promise<unknown>): Promise<void> {
   await withTimeout(change, CHANGE_TIMEOUT_MS);
 }

@@ -25,7 +25,6 @@ import {
   type DeviceDefinition,
   type DeviceRecordWriter,
 } from '../state/device-record.ts';
-import { describeError } from '../host/os/system-error.ts';
 import { RemoteLeg } from '../nbd/remote/leg.ts';
 import { computeSpareBytes, listGrownLegs } from '../legs/grown-legs.ts';
 import { extendPeerLegs } from './peers/legs.ts';
@@ -449,11 +448,8 @@ export class Device {
    */
   async shutDown(): Promise<string | undefined> {
     await this.stopLegChanges();
-    if (isManagedExternally(this.definition))
-      await this.store.checkResponsive('update the state file').catch((error: unknown) => {
-        this.log.warn({ device: this.name }, describeError(error));
-        this.stateFile?.release();
-      });
+    if (isManagedExternally(this.definition) && !(await this.store.canRecord()))
+      this.stateFile?.release();
     await this.exported.beginShutdown();
     const errno = await this.runner.drainAndStop();
     // The call fails if the I/O thread has died.

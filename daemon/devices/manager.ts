@@ -274,7 +274,7 @@ export class DeviceManager {
     // A device whose start was in progress can appear while the others stop.
     for (let left = this.devices.listRunning(); left.length > 0; left = this.devices.listRunning())
       await Promise.all(left.map((device) => queue.run(() => stop(device))));
-    await withChangeTimeout(this.events.flush().then(() => this.options.store.cache.drain()));
+    await withChangeTimeout(Promise.all([this.events.flush(), this.options.store.cache.drain()]));
     return this.unflushed;
   }
 

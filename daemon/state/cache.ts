@@ -79,7 +79,7 @@ export class StateCache {
     this.copies.keepBeforeWrite(path, content);
     this.unwritten.set(path, update);
     this.scheduleRetry();
-    const hasEnded = await this.endsInTime(() => this.attempt(path, update));
+    const hasEnded = await this.endsInTime(this.attempt(path, update));
     if (!hasEnded && this.unwritten.has(path)) this.setError(path, 'the write hangs');
   }
 
@@ -124,29 +124,36 @@ export class StateCache {
     return !this.unwritten.has(path);
   }
 
-  /** Waits for the writes in flight, for at most `HANG_MS`. Does not wait if one is known to hang. */
-  async flush(): Promise<void> {
-    if (this.hungCount === 0) await withTimeout(Promise.all(this.queues.values()), HANG_MS);
-  }
-
-  /** Waits for the writes in flight, however long they take, and then tries each unwritten file once more. */
-  async drain(): Promise<void> {
-    await Promise.all(this.queues.values());
-    await this.retry();
+  /** True while an operation has been in flight for longer than `HANG_MS`. */
+  get isHung(): boolean {
+    return this.hungCount > 0;
   }
 
   /**
-   * Runs an operation on the state directory, and returns true if it succeeds or fails within `HANG_MS`. While an
-   * earlier operation still hangs, returns false without running this one, so that a frozen filesystem costs that
-   * time only once and does not occupy more and more threads.
+   * Returns true if an operation on the state directory succeeds or fails within `HANG_MS`. Returns false at once
+   * while an earlier one still hangs, so that a frozen filesystem costs that time only once.
    */
-  async endsInTime(operation: () => Promise<unknown>): Promise<boolean> {
-    if (this.hungCount > 0) return false;
-    const ended = Promise.allSettled([operation()]).then(() => true);
+  async endsInTime(operation: Promise<unknown>): Promise<boolean> {
+    const ended = Promise.allSettled([operation]).then(() => true);
+    if (this.isHung) return false;
     if (await withTimeout(ended, HANG_MS, false)) return true;
     this.hungCount += 1;
     void ended.then(() => (this.hungCount -= 1));
     return false;
+  }
+
+  /** Waits for the writes in flight, for at most `HANG_MS`. Does not wait if one is known to hang. */
+  async flush(): Promise<void> {
+    if (!this.isHung) await withTimeout(Promise.all(this.queues.values()), HANG_MS);
+  }
+
+  /** Waits for each unwritten file's writes in flight, however long they take, and tries once more if they fail. */
+  async drain(): Promise<void> {
+    const drainFile = async (path: string): Promise<void> => {
+      await this.queues.get(path);
+      await this.retry(path);
+    };
+    await Promise.all([...this.unwritten.keys()].map(drainFile));
   }
 
   /** Stops writing behind, because another daemon may now own the files. */
@@ -157,11 +164,13 @@ export class StateCache {
 
   /** Tries once to write an update. Never rejects. */
   private attempt(path: string, update: Update): Promise<void> {
+    const isLatest = (): boolean => this.unwritten.get(path) === update;
     return this.enqueue(path, async () => {
-      if (this.isClosed) return;
+      // Of the updates that have piled up behind a hung write, only the latest is needed.
+      if (this.isClosed || (this.errors.has(path) && !isLatest())) return;
       const error = await update.write().then(() => null, describeError);
       // The outcome of a newer update decides about the copy and the error.
-      if (this.isClosed || this.unwritten.get(path) !== update) return;
+      if (this.isClosed || !isLatest()) return;
       if (error === null) this.markWritten(path, update.content);
       else {
         this.copies.keepAfterFailure(path, update.content);
@@ -173,15 +182,15 @@ export class StateCache {
   private scheduleRetry(): void {
     this.retryTimer ??= setTimeout(() => {
       this.retryTimer = undefined;
-      if (this.hungCount === 0) void this.retry();
+      for (const path of this.unwritten.keys()) void this.retry(path);
       if (this.unwritten.size > 0) this.scheduleRetry();
     }, RETRY_MS).unref();
   }
 
-  /** Makes an attempt for each unwritten file that has no write in flight. */
-  private async retry(): Promise<void> {
-    const idle = [...this.unwritten].filter(([path]) => !this.queues.has(path));
-    await Promise.all(idle.map(([path, update]) => this.attempt(path, update)));
+  /** Makes another attempt for a file, unless the file is up to date or has a write in flight. */
+  private async retry(path: string): Promise<void> {
+    const update = this.unwritten.get(path);
+    if (update !== undefined && !this.queues.has(path)) await this.attempt(path, update);
   }
 
   private markWritten(path: string, content: Content): void {

@@ -54,10 +54,11 @@ export class ClientFile implements WriterStore {
     return this.cache.writeBehind(this.path, encode(writers), () => this.write(writers));
   }
 
-  async commit(writers: readonly StoredWriter[]): Promise<void> {
-    // A read-only filesystem is no obstacle if the file already has the list.
-    if (this.cache.isWritten(this.path)) return;
-    await this.cache.writeThrough(this.path, encode(writers), () => this.write(writers));
+  commit(writers: readonly StoredWriter[]): Promise<void> {
+    return this.cache.writeThrough(this.path, encode(writers), async () => {
+      // The write of `save` has ended by now, and usually makes a second one unnecessary.
+      if (!this.cache.isWritten(this.path)) await this.write(writers);
+    });
   }
 
   private async write(writers: readonly StoredWriter[]): Promise<void> {

@@ -6,8 +6,8 @@
  * is read in place of its file in only two cases:
  *
  * 1. The disk returns an I/O error for the file.
- * 2. The copy is *pending*: it has content that the file has not received yet (cache.ts), and the file has not
- *    been changed since the write failed.
+ * 2. The copy is *pending*: it has content that the file has not received yet (cache.ts), and no other program
+ *    has changed or deleted the file since.
  */
 import { createHash } from 'node:crypto';
 import { readdirSync, readFileSync, rmSync } from 'node:fs';
@@ -21,8 +21,9 @@ import { writeVolatileJson } from '../host/os/state-reader.ts';
 import { getErrorCode, isDiskError } from '../host/os/system-error.ts';
 import { tryReadDir, tryReadFile } from '../host/os/try-read.ts';
 
-/** Stands for the version of a file that has not been read, or that cannot be read. */
+/** Stands for the version of a file that cannot be read, or for more than `MAX_VERSIONS`. */
 const ANY_VERSION = 'any';
+const MAX_VERSIONS = 256;
 
 /** Matches the name that the copy of a promise (promise-files.ts) would have. */
 const PROMISE_COPY = /^(owners|outdated)%2F/;
@@ -31,7 +32,7 @@ const copySchema = z.object({
   path: z.string(),
   /** In Base64. Null means that there is no such file. */
   content: z.string().nullable(),
-  /** For a pending copy, the version of the file that the copy supersedes. */
+  /** For a pending copy, the versions of the file that the copy supersedes, separated by spaces. */
   supersedes: z.string().nullable(),
 });
 type Copy = z.infer<typeof copySchema>;
@@ -62,7 +63,8 @@ export class StateCopies {
       if (copy === undefined || !isDiskError(error)) throw error;
       return requirePresent(decode(copy));
     }
-    if (copy?.supersedes === ANY_VERSION || copy?.supersedes === getVersion(stored))
+    const superseded = listSuperseded(copy);
+    if (copy && (superseded.includes(ANY_VERSION) || superseded.includes(getVersion(stored))))
       return requirePresent(decode(copy));
     if (copy?.supersedes !== null || copy.content !== encode(stored)) this.keep(path, stored);
     return requirePresent(stored);
@@ -95,7 +97,7 @@ export class StateCopies {
   }
 
   isPending(path: string): boolean {
-    return (this.findCopy(path)?.supersedes ?? null) !== null;
+    return listSuperseded(this.findCopy(path)).length > 0;
   }
 
   /** Updates the copy of a file that has been written. */
@@ -103,9 +105,16 @@ export class StateCopies {
     this.writeCopy({ path, content: encode(content), supersedes: null });
   }
 
-  /** Keeps content that is about to be written. Does not look at the state directory, whose disk may hang. */
+  /**
+   * Keeps content that is about to be written. Does not look at the state directory, whose disk may hang. The copy
+   * supersedes the content that was last written, and that of each earlier write that may still land.
+   */
   keepBeforeWrite(path: string, content: Content): void {
-    this.writeCopy({ path, content: encode(content), supersedes: ANY_VERSION });
+    const previous = this.findCopy(path);
+    const versions = new Set(listSuperseded(previous));
+    versions.add(getVersion(previous === undefined ? null : decode(previous)));
+    const supersedes = versions.size > MAX_VERSIONS ? ANY_VERSION : [...versions].join(' ');
+    this.writeCopy({ path, content: encode(content), supersedes });
   }
 
   /** Keeps content that could not be written. The copy stands in for the file until the file changes. */
@@ -158,6 +167,10 @@ export class StateCopies {
     const { dirs } = this;
     return dirs && join(dirs.copies, encodeURIComponent(relative(dirs.state, path)));
   }
+}
+
+function listSuperseded(copy: Copy | undefined): readonly string[] {
+  return copy?.supersedes?.split(' ') ?? [];
 }
 
 function removeIfPossible(path: string): void {

@@ -291,7 +291,7 @@ interface RecordStore {
 
 /** What a write of the record changes, apart from the keys and write stamps, which each write includes. */
 interface RecordChange {
-  readonly definition?: DeviceDefinition;
+  readonly definition?: DeviceDefinition | undefined;
   readonly legs?: readonly KnownLeg[] | undefined;
 }
 
@@ -333,18 +333,27 @@ export class DeviceRecordWriter {
   /**
    * Applies a change that a command has asked for, and writes the record through (rule 1). The record of a mirror
    * that is managed externally is written behind instead.
-   * @throws ControlError with code `io`. The caller must then undo the change with `save`.
+   * @throws ControlError with code `io`, after undoing the change
    */
   async commit(change: RecordChange = {}): Promise<void> {
+    const undo = {
+      definition: change.definition && this.definition,
+      legs: change.legs && this.legs,
+    };
     const file = this.apply(change);
     if (file === null) return;
     const { cache } = this.store;
     const write = (): Promise<void> => this.write(file);
     if (isManagedExternally(file)) return cache.writeBehind(this.path, serialize(file), write);
-    await cache.writeThrough(this.path, serialize(file), write).catch((error: unknown) => {
+    try {
+      await cache.writeThrough(this.path, serialize(file), write);
+    } catch (error) {
+      // The write may have failed after its rename. A device that has yet to start must leave no trace.
+      if (this.hasWritten) await this.save(undo);
+      else this.apply(undo);
       const why = errnoName(toErrno(error));
       throw new ControlError('io', `cannot write the device record of ${file.name}: ${why}`);
-    });
+    }
   }
 
   /**

@@ -6,7 +6,12 @@ import { closeSync, constants, existsSync, openSync, readdirSync, unlinkSync } f
 import { access, utimes } from 'node:fs/promises';
 import { dirname, join } from 'node:path';
 import { ERRNO, errnoName, toErrno } from '../../core/base/errno.ts';
-import { ignore, isSystemError } from '../../core/base/expected-errors.ts';
+import {
+  fallBackOn,
+  ignore,
+  isOperationalError,
+  isSystemError,
+} from '../../core/base/expected-errors.ts';
 import type { Log } from '../../core/base/ports.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type { LegRecord } from '../../core/mirror/superblock/update.ts';
@@ -15,6 +20,7 @@ import { makeDirectory } from '../host/os/filesystem.ts';
 import { readState } from '../host/os/state-reader.ts';
 import { LOCK, systemCalls, type SystemCalls } from '../host/os/syscalls.ts';
 import { describeError, isDiskError } from '../host/os/system-error.ts';
+import { withTimeout } from '../host/os/timing.ts';
 import { TEMPORARY_SUFFIX, syncDir } from './atomic-file.ts';
 import { StateCache } from './cache.ts';
 import { ClientFile } from './client-file.ts';
@@ -135,35 +141,33 @@ export class StateStore {
    * Refuses a command before its first step if the command could not record its result. Free space is
    * not checked, because a removal needs none.
    * @param action completes "cannot ..."
-   * @param syncs also wait until the disk has accepted a write
+   * @param timeoutMs also refuse a frozen filesystem after this time. By default, the call waits for the thaw.
    * @throws ControlError with code `io`
    */
-  async checkWritable(action: string, syncs = false): Promise<void> {
-    try {
-      this.prepare();
-      await access(this.dir, constants.W_OK);
-      // A filesystem that has stopped writing after an error can pass the test above.
-      const now = new Date();
-      await utimes(this.dir, now, now);
-      if (syncs) await syncDir(this.dir);
-    } catch (error) {
-      throw new ControlError(
-        'io',
-        `cannot ${action}: the state directory ${dirname(this.dir)} cannot be written (${describeError(error)})`,
-      );
-    }
+  async checkWritable(action: string, timeoutMs?: number): Promise<void> {
+    const touched = this.touch().then(() => null, describeError);
+    const why = await (timeoutMs ? withTimeout(touched, timeoutMs, 'the write hangs') : touched);
+    if (why === null) return;
+    const reason = `the state directory ${dirname(this.dir)} cannot be written (${why})`;
+    throw new ControlError('io', `cannot ${action}: ${reason}`);
   }
 
-  /**
-   * Like `checkWritable`, for a caller that cannot wait for a write. Also refuses a filesystem that is frozen, or
-   * whose disk hangs or has failed unnoticed.
-   */
-  async checkResponsive(action: string): Promise<void> {
-    let checked: Promise<void> | undefined;
-    if (await this.cache.endsInTime(() => (checked = this.checkWritable(action, true))))
-      return checked;
-    const reason = `writes to the state directory ${dirname(this.dir)} hang`;
-    throw new ControlError('io', `cannot ${action}: ${reason}`);
+  /** Returns false if the filesystem is read-only or frozen, or if its disk hangs or has failed, even unnoticed. */
+  async canRecord(): Promise<boolean> {
+    // Another hung write would occupy another thread.
+    if (this.cache.isHung) return false;
+    const synced = this.touch().then(() => syncDir(this.dir));
+    const isSynced = synced.then(() => true, fallBackOn(isOperationalError, false));
+    return (await this.cache.endsInTime(isSynced)) && isSynced;
+  }
+
+  /** @throws the error from the filesystem, or as `lockStateDir` */
+  private async touch(): Promise<void> {
+    this.prepare();
+    await access(this.dir, constants.W_OK);
+    // A filesystem that has stopped writing after an error can pass the test above.
+    const now = new Date();
+    await utimes(this.dir, now, now);
   }
 
   /**
@@ -199,7 +203,7 @@ export class StateStore {
     const remedy = 'Restore the file, or delete it to forget the device';
     try {
       const file = readState({ path: this.getPath(name), kind: 'device record', remedy }, (path) =>
-        parseDeviceFile(this.cache.copies.read(path).toString(), name),
+        parseDeviceFile(this.cache.load(path).toString(), name),
       );
       this.setFile(name, file);
       if (file === null) return undefined;

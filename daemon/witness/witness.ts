@@ -16,15 +16,15 @@ import { getHostName, getWitness } from '../nbd/remote/peers.ts';
 import { connectWitness } from './etcd.ts';
 import type { DeviceManager } from '../devices/manager.ts';
 import type { PeerAnswer, PeerRequest } from '../devices/peers/messages.ts';
+import { HANG_MS } from '../state/cache.ts';
 import { Heartbeats } from './heartbeats.ts';
 import { findWatchedUuid, VolumeWatch, type WatchContext } from './volume-watch.ts';
 
 const BEAT_MS = 1000;
 /** The heartbeats between two checks of the members, each of which can find a restart. */
 const CONNECT_BEATS = 2;
-/** The heartbeats for which a check of the state directory is valid, and the time after which it counts as failed. */
+/** The heartbeats for which a check of the state directory is valid. */
 const STATE_BEATS = 5;
-const STATE_HANG_MS = 5000;
 /** How long a status or a shutdown waits for the witness. */
 const SETTLE_MS = 3000;
 const NO_ANSWER = 'the witness has not answered yet';
@@ -212,7 +212,7 @@ export class Witness {
       void Promise.allSettled([result]).then(() => (check.expiryBeat = this.beat + STATE_BEATS));
       this.stateCheck = check;
     }
-    if ((await withTimeout(this.stateCheck.result, STATE_HANG_MS, 'hung')) === 'hung')
+    if ((await withTimeout(this.stateCheck.result, HANG_MS, 'hung')) === 'hung')
       throw new ControlError('io', 'writes to its state directory hang');
   }
 

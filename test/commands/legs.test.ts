@@ -174,7 +174,7 @@ describe('a leg command is refused with a one-line error and changes nothing', (
     await write(5, 0, 1);
     const writeWarning = 'data.json (is a directory), so no new leg or option can be recorded';
     expect(await ok('status data')).toContain(writeWarning);
-    expect(log.lines).toContain(writeWarning);
+    expect(log.lines).toContain('cannot write a file in the state directory');
     rmdirSync(blockingDir);
     await ok('leg add data c.img --create');
     expect(await ok('status data')).not.toContain(writeWarning);

@@ -174,9 +174,7 @@ export class Departure {
   }
 
   private canRecord(): Promise<boolean> {
-    const { store } = this.manager.context;
-    this.stateCheck ??= store.checkResponsive('record').then(() => true, fallBackOn(['io'], false));
-    return this.stateCheck;
+    return (this.stateCheck ??= this.manager.context.store.canRecord());
   }
 
   /**

@@ -15,6 +15,7 @@ import { BACKUP_LABEL } from '../../../core/control/transfers.ts';
 import { parsePeerUri } from '../../../core/nbd/uri.ts';
 import { isActiveState } from '../../../core/mirror/legs/leg-state.ts';
 import { describeError } from '../../host/os/system-error.ts';
+import { HANG_MS } from '../../state/cache.ts';
 import type { DeviceDefinition } from '../../state/device-record.ts';
 import { isUnconfirmedKey } from '../../state/leg-keys.ts';
 import type { DeviceContext } from '../context.ts';
@@ -76,7 +77,7 @@ export async function offerMirror(
   context: DeviceContext,
 ): Promise<void> {
   await checkMovable(device, context);
-  if (!isLeaving) await context.store.checkResponsive('record the move');
+  if (!isLeaving) await context.store.checkWritable('record the move', HANG_MS);
   await ask({ host, name: device.name }, { action: 'identify' }).catch((error: unknown) => {
     const reason = describeError(error);
     throw new ControlError('not-movable', `it could not forward its clients afterward: ${reason}`);
@@ -105,19 +106,12 @@ export function grantMirror(
       ...device.definition,
       ...defineForwarder(device.name, { ...state, id, host, epoch, legs }),
     };
-    const previousLegs = recordWriter.current.mirror?.legs;
     try {
       await runner.call('hold-clients', null);
       await runner.call('suspend', { flush: true });
       const grant = { definition: next, legs: [] };
-      if (isLeaving) await recordWriter.save(grant);
-      else {
-        await recordWriter.commit(grant).catch(async (error: unknown) => {
-          // If this write fails too, a crash may complete the move, which is safe.
-          await recordWriter.save({ definition: device.definition, legs: previousLegs });
-          throw error;
-        });
-      }
+      // If a failed write cannot be undone, a crash may complete the move, which is safe.
+      await (isLeaving ? recordWriter.save(grant) : recordWriter.commit(grant));
     } catch (error) {
       await runner.call('release-clients', null);
       throw error;

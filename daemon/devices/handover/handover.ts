@@ -17,6 +17,7 @@ import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { MoveReport } from '../../../core/control/status.ts';
 import { mayRelease } from '../../../core/handover/rights.ts';
 import { chooseEpoch, mayGrant } from '../../../core/handover/rules.ts';
+import { HANG_MS } from '../../state/cache.ts';
 import type { PeerSender, HandoverService } from '../../nbd/server/forwarding.ts';
 import { describeError, toErrorInfo } from '../../host/os/system-error.ts';
 import type { ForwarderIdentity } from '../../nbd/server/client.ts';
@@ -172,7 +173,7 @@ export class Handover implements HandoverService, ForwardingHost {
         `${reason}. Make the sections identical, and reload dmiod`,
       );
     }
-    await this.manager.context.store.checkResponsive('record the mirror');
+    await this.manager.context.store.checkWritable('record the mirror', HANG_MS);
     const { legs } = forwarding.record;
     const getEpoch = (owners: readonly number[]): number => chooseEpoch(found.sourceEpoch, owners);
     const options = listPortableOptions(device.definition.options);

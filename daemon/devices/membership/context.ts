@@ -64,12 +64,7 @@ export class PersistedLegList {
    */
   async add(leg: ListedLeg): Promise<void> {
     const legs = (await this.currentLegs()).filter(({ uuid }) => uuid !== leg.uuid);
-    try {
-      await this.recordWriter.commit({ legs: [...legs, leg] });
-    } catch (error) {
-      await this.refresh();
-      throw error;
-    }
+    await this.recordWriter.commit({ legs: [...legs, leg] });
   }
 
   /** Saves the mirror's current legs. Does nothing if the mirror has stopped. */

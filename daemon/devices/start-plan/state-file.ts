@@ -25,7 +25,8 @@ export async function openStateFile(
   const isKnown = !isNew && stateFiles.read(mirrorUuid) !== null;
   try {
     // Creating the file would hang on a frozen filesystem.
-    if (!isKnown && isOptional) await context.store.checkResponsive('create it');
+    if (!isKnown && isOptional && !(await context.store.canRecord()))
+      throw new Error('the state directory cannot be written');
     if (!isKnown) await stateFiles.create(authoritative);
     legs.stateFile = await stateFiles.open(mirrorUuid, loop);
   } catch (error) {

@@ -1,5 +1,5 @@
 // Tests how the caches of the state directory are written behind and through, with a virtual clock.
-import { mkdirSync, rmSync, writeFileSync } from 'node:fs';
+import { mkdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { jest } from '@jest/globals';
@@ -43,6 +43,7 @@ beforeEach(() => {
   mkdirSync(join(dir, 'state'));
   writeFileSync(file, 'old');
   cache = new StateCache(createCopies());
+  cache.load(file);
   disk = 'works';
   attempts = [];
 });
@@ -109,21 +110,46 @@ it('lets a write through wait for a slow disk', async () => {
   expect(readAsNextDaemon()).toBe('new');
 });
 
-it('waits for a frozen filesystem only once, and starts no further writes until the thaw', async () => {
+it('waits for a hung disk only once, and then writes only the latest content of each file', async () => {
   const other = join(dir, 'state/other');
   const thaw = freeze();
   const first = cache.writeBehind(...describeWrite('first'));
   await jest.advanceTimersByTimeAsync(HANG_MS);
   await first;
   await cache.writeBehind(...describeWrite('second'));
+  await cache.writeBehind(...describeWrite('third'));
   await cache.writeBehind(...describeWrite('other', other));
   await jest.advanceTimersByTimeAsync(10 * HANG_MS);
-  expect(attempts).toEqual(['first']);
+  expect(attempts).toEqual(['first', 'other']);
   expect(cache.getError(other)).toBe('the write hangs');
-  expect(readAsNextDaemon()).toBe('second');
 
   thaw();
-  await jest.runAllTimersAsync();
-  expect(attempts).toEqual(['first', 'second', 'other']);
+  await cache.drain();
+  expect(attempts).toEqual(['first', 'other', 'third']);
   expect([cache.getError(file), cache.getError(other)]).toEqual([null, null]);
+});
+
+describe('after a daemon has ended with two writes in flight', () => {
+  beforeEach(() => {
+    freeze();
+    for (const text of ['first', 'second']) void cache.writeBehind(...describeWrite(text));
+    cache.close();
+  });
+
+  it.each(['old', 'first'])('the latest content supersedes a file with "%s"', (text) => {
+    writeFileSync(file, text);
+    expect(readAsNextDaemon()).toBe('second');
+  });
+
+  it("an operator's edit wins", () => {
+    writeFileSync(file, 'edited');
+    expect(readAsNextDaemon()).toBe('edited');
+  });
+
+  it('the next daemon completes the write', async () => {
+    cache = new StateCache(createCopies());
+    cache.load(file);
+    await cache.drain();
+    expect(readFileSync(file, 'utf8')).toBe('second');
+  });
 });
