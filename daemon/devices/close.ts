@@ -23,7 +23,7 @@ const RELEASE_TIMEOUT_MS = 2000;
  * How long `close` then waits for idle legs to be stamped and closed. Stamping reads from each disk,
  * which can take seconds during a shutdown.
  */
-const STAMP_TIMEOUT_MS = 15_000;
+export const STAMP_TIMEOUT_MS = 15_000;
 const PROGRESS_POLL_MS = 10_000;
 
 /** The longest time that the daemon's shutdown waits for a mirror to fail a hung leg. */
@@ -183,6 +183,6 @@ export async function resumeForShutdown(device: Device, log: Log): Promise<void>
 }
 
 /** Waits for `change`, but no longer than CHANGE_TIMEOUT_MS. The change is not canceled. */
-export async function withChangeTimeout(change: Promise<unknown>): Promise<void> {
+export async function withChangeTimeout(change: Promise<void>): Promise<void> {
   await withTimeout(change, CHANGE_TIMEOUT_MS);
 }

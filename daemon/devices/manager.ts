@@ -40,7 +40,7 @@ import { DeviceQueue } from '../host/os/device-queue.ts';
 import { Device } from './device.ts';
 import { DeviceRegistry } from './registry.ts';
 import { FailedDevice, getUnknownDeviceStatus } from './failed-device.ts';
-import { ClosingDevices, withChangeTimeout, resumeForShutdown } from './close.ts';
+import { ClosingDevices, STAMP_TIMEOUT_MS, withChangeTimeout, resumeForShutdown } from './close.ts';
 import { checkRule } from './gate.ts';
 import { StartingDevices } from './starting.ts';
 import { NameLock } from './name-lock.ts';
@@ -274,7 +274,9 @@ export class DeviceManager {
     // A device whose start was in progress can appear while the others stop.
     for (let left = this.devices.listRunning(); left.length > 0; left = this.devices.listRunning())
       await Promise.all(left.map((device) => queue.run(() => stop(device))));
-    await withChangeTimeout(Promise.all([this.events.flush(), this.options.store.cache.drain()]));
+    // The records with the stamps of the legs may still be on their way to a slow system disk.
+    const written = Promise.all([this.events.flush(), this.options.store.cache.drain()]);
+    await withTimeout(written, STAMP_TIMEOUT_MS);
     return this.unflushed;
   }
 
