@@ -15,8 +15,9 @@ export interface Installation {
 /**
  * Installs `disk connect|pull N`, which adds or removes the SCSI disk /dev/disk/by-id/DISKN. The guest's
  * own disks cannot be removed while they are open, so the kernel's SCSI target exports /dev/ubdb and
- * /dev/ubdc to the guest itself. udev ignores those two, like the paths of a multipath device. A boot
- * connects each disk, unless the kernel's command line contains `guest.pulledN`.
+ * /dev/ubdc to the guest itself. udev ignores those two, like the paths of a multipath device, and their
+ * nodes are deleted, so that `dmio assemble --scan` finds each disk only once. A boot connects each disk,
+ * unless the kernel's command line contains `guest.pulledN`.
  */
 const DISKS = `
 cat > /usr/local/sbin/disk <<'END'
@@ -35,6 +36,7 @@ case $1 in
     for n in 1 2; do
       echo udev_path=\${backing[n]} > $store$n/control
       echo 1 > $store$n/enable
+      rm \${backing[n]}
       echo $n$n$n$n > $store$n/wwn/vpd_unit_serial
       grep -q guest.pulled$n /proc/cmdline || $0 connect $n
     done ;;
