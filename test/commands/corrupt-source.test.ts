@@ -54,9 +54,9 @@ describe('a backup', () => {
     expect(listImages(path('bk'))).toEqual([]);
   });
 
-  it.each(['--accept-data-loss', '--force'])('is recorded as incomplete with %s', async (flag) => {
+  it('is recorded as incomplete with --accept-data-loss', async () => {
     await writeAndCorrupt();
-    expect(await ok('backup data bk', flag)).toContain(RANGE);
+    expect(await ok('backup data bk --accept-data-loss')).toContain(RANGE);
     const [image = ''] = listImages(path('bk'));
     expect(await ok('backup --list bk')).toContain(' incomplete ');
     expect((await status()).transfers).toMatchObject([

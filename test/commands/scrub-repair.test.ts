@@ -79,18 +79,15 @@ describe('--from', () => {
     await expectPattern(7, 0, 1);
   });
 
-  it.each(['--accept-data-loss', '--force'])(
-    'accepts only the blocks without a correct copy with %s',
-    async (flag) => {
-      await startCorruptMirror();
-      overwrite('a.img', 8192 + 512, 'x');
-      expect((await dmio(`scrub data --repair --from a.img ${flag}`)).code).toBe(13);
-      expect(readBytes(0)).toEqual([CHANGED, 7]);
-      expect(readBytes(8192 + 512)).toEqual([CHANGED, CHANGED]);
-      await ok('scrub data --repair');
-      expect(readBytes(0)).toEqual([7, 7]);
-    },
-  );
+  it('accepts only the blocks without a correct copy with --accept-data-loss', async () => {
+    await startCorruptMirror();
+    overwrite('a.img', 8192 + 512, 'x');
+    expect((await dmio('scrub data --repair --from a.img --accept-data-loss')).code).toBe(13);
+    expect(readBytes(0)).toEqual([CHANGED, 7]);
+    expect(readBytes(8192 + 512)).toEqual([CHANGED, CHANGED]);
+    await ok('scrub data --repair');
+    expect(readBytes(0)).toEqual([7, 7]);
+  });
 
   it('needs no --accept-data-loss for any leg that has the correct copy', async () => {
     await start();

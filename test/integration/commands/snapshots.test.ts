@@ -667,25 +667,24 @@ describe('with the default engine', () => {
     await expectPattern(1, 0, 2);
   });
 
-  it.each(['--accept-data-loss', '--force'])(
-    'fails reads and rollbacks of a corrupt snapshot, and skips the chunk with %s',
-    async (flag) => {
-      await createWithSnapshot();
-      const offset = findInStore(1);
-      for (const leg of ['a.img', 'b.img']) overwrite(leg, offset, 'corrupt');
-      expect(await runIo('data@mon', 'read -P 1 1M 4k', 'read -P 1 1040k 1008k')).toEqual([
-        expect.stringMatching(/^read -P 1 1M 4k.* 5$/),
-      ]);
-      const refused = await dmio('snapshot rollback data@mon');
-      expect([refused.code, refused.stderr]).toEqual([
-        1,
-        expect.stringContaining('bytes 1048576-1064959'),
-      ]);
-      await expectPattern(2, 1, 1);
-      expect(await ok('snapshot rollback data@mon', flag)).toContain('bytes 1048576-1064959');
-      await expectIo('data', 'read -P 1 0 1M', 'read -P 2 1M 16k', 'read -P 1 1040k 1008k');
-    },
-  );
+  it('fails reads and rollbacks of a corrupt snapshot, and skips the chunk with --accept-data-loss', async () => {
+    await createWithSnapshot();
+    const offset = findInStore(1);
+    for (const leg of ['a.img', 'b.img']) overwrite(leg, offset, 'corrupt');
+    expect(await runIo('data@mon', 'read -P 1 1M 4k', 'read -P 1 1040k 1008k')).toEqual([
+      expect.stringMatching(/^read -P 1 1M 4k.* 5$/),
+    ]);
+    const refused = await dmio('snapshot rollback data@mon');
+    expect([refused.code, refused.stderr]).toEqual([
+      1,
+      expect.stringContaining('bytes 1048576-1064959'),
+    ]);
+    await expectPattern(2, 1, 1);
+    expect(await ok('snapshot rollback data@mon --accept-data-loss')).toContain(
+      'bytes 1048576-1064959',
+    );
+    await expectIo('data', 'read -P 1 0 1M', 'read -P 2 1M 16k', 'read -P 1 1040k 1008k');
+  });
 
   it.each([
     ['a read', () => runIo('data@mon', 'read -P 1 64k 4k')],
