@@ -142,7 +142,7 @@ describe('a state directory on a full disk', () => {
     fillFilesystem(tmpfsDir);
     leg.injectFault();
     const faultWriter = await startWriter();
-    await daemon.waitUntil(() => daemon.stderr.includes('cannot write the device record'));
+    await daemon.waitUntil(() => /devices\/data\.json.*cannot write a file/.test(daemon.stderr));
     await daemon.stop('SIGKILL');
     await faultWriter.stop();
     leg.clearFault();
