@@ -64,7 +64,7 @@ export class StateFileKeeper {
     released.then(() => stateFile?.close()).catch(ignore(isControlError));
   }
 
-  /** Updates the copy of the state file. Returns the superblock that the file lacks, or null. */
+  /** Updates the copy of the state file. Returns the latest superblock if the file is out of date, or else null. */
   async updateCopy(): Promise<CommonSuperblock | null> {
     const state = await this.mirror.runner.call('get-state-file', null);
     if (state === null) return null;

@@ -114,7 +114,7 @@ export class StateCache {
     this.errors.delete(path);
   }
 
-  /** Returns why a file lacks its latest content, or null if no write of that content has failed or hangs. */
+  /** Returns why a file is out of date, or null if no write of its latest content has failed or hangs. */
   getError(path: string): string | null {
     return this.errors.get(path) ?? null;
   }
@@ -166,7 +166,7 @@ export class StateCache {
   private attempt(path: string, update: Update): Promise<void> {
     const isLatest = (): boolean => this.unwritten.get(path) === update;
     return this.enqueue(path, async () => {
-      // Of the updates that have piled up behind a hung write, only the latest is needed.
+      // Updates pile up behind a hung write, and only the latest is needed.
       if (this.isClosed || (this.errors.has(path) && !isLatest())) return;
       const error = await update.write().then(() => null, describeError);
       // The outcome of a newer update decides about the copy and the error.

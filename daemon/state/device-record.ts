@@ -375,7 +375,7 @@ export class DeviceRecordWriter {
       await this.save({ definition: { ...this.definition, takenOver: { leg, detail } } });
   }
 
-  /** Why the record lacks its latest content, or null. */
+  /** Why the stored record is out of date, or null. */
   get writeError(): Extract<DeviceReason, { code: 'record-unwritable' }> | null {
     const detail = this.store.cache.getError(this.path);
     return detail === null ? null : { code: 'record-unwritable', path: this.path, detail };
