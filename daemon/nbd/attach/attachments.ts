@@ -1,8 +1,8 @@
 /**
  * Implements `dmio attach` and `dmio detach`. An attachment connects a device of this daemon to the
  * kernel's nbd driver, so that the device appears as /dev/nbdN. In the comments, "device" and
- * `name` refer to the dmiod device, "nbd device" means /dev/nbdN, and `index` is that N. Only the key `device` of the
- * commands' replies is that path. A name can also be DEVICE@SNAPSHOT. Each name has at most one attachment.
+ * `name` refer to the dmiod device, "nbd device" means /dev/nbdN, and `index` is that N. In the replies to commands,
+ * however, the key `device` holds /dev/nbdN. A name can also be DEVICE@SNAPSHOT, and has at most one attachment.
  *
  * The system's nbd-client program makes the first connection (connect.ts). From then on, a `Reconnector`
  * replaces any connection that dies. The attachments are recorded in attached.json (attach-state.ts).
@@ -114,7 +114,7 @@ export class Attachments {
       log,
       formatRecovery: (attached) => this.formatAttachCommand(attached),
       onFailedIo: ({ name, index }) => {
-        // A snapshot has no events of its own. Its I/O fails when a full store drops it, which its device reports.
+        // A snapshot emits no events. Its I/O fails when a full store drops it, and the parent device reports that.
         if (splitSnapshotName(name).snapshot === null) options.onFailedIo(name, nbdPath(index));
       },
     });
@@ -178,8 +178,9 @@ export class Attachments {
    * already attached as requested.
    * @throws ControlError with code `exists` if the device is attached differently or manually; with
    *   code `no-device` if the device does not exist; with code `busy` if the requested nbd device
-   *   is in use; with code `bad-argument` for an invalid request; with code `unsupported` if the host
-   *   cannot attach devices; with code `io` if nbd-client fails or the attachment cannot be recorded
+   *   is in use, or a disconnected attachment is still open; with code `bad-argument` for an invalid request; with
+   *   code `unsupported` if the host cannot attach devices; with code `io` if nbd-client fails or the attachment
+   *   cannot be recorded
    */
   async attach(request: AttachRequest): Promise<AttachReport> {
     const { name } = request;
@@ -366,7 +367,7 @@ export class Attachments {
     for (const attached of this.listWithSnapshots(name)) await this.detachByForce(attached);
   }
 
-  /** Fails the waiting I/O of a device that will never start again, by detaching it. The status then reports that. */
+  /** Detaches a device that will never start again, so that its queued I/O fails. The status then shows I/O errors. */
   async failIo(name: string): Promise<void> {
     const attached = this.find(name)?.attached;
     if (attached === undefined) return;
@@ -388,8 +389,10 @@ export class Attachments {
     // Disconnect even if the flush fails. Another flush could not recover the data, and an nbd device
     // that outlives the daemon at shutdown blocks every reader for the dead-connection timeout.
     const flushError = await file.sync().then(() => null, describeError);
+    if (flushError !== null)
+      this.options.log.error({ nbd: path, why: flushError }, 'the last flush has failed');
     await this.disconnect(attached).finally(() => file.close());
-    // The links go last, because the kernel releases the nbd device only when it is closed.
+    // The links go after the close, because the nbd device keeps its size and cached content while it is open.
     await withdrawAttachment(attached);
     if (flushError === null) return;
     throw new ControlError(
@@ -399,18 +402,21 @@ export class Attachments {
     );
   }
 
-  /** Disconnects the nbd device and forgets the attachment. If nbd-client fails, the attachment stays. */
-  private async disconnect({ index, name }: AttachedDevice): Promise<void> {
+  /**
+   * Disconnects the nbd device and forgets the attachment. If nbd-client fails, the attachment stays. Does nothing
+   * if the attachment has gone while the caller was waiting, because its name and index may be in use again.
+   */
+  private async disconnect({ index, name, pid }: AttachedDevice): Promise<void> {
+    const reconnector = this.find(name);
+    if (reconnector?.attached.pid !== pid) return;
     // The reconnector stops first, because it would report this disconnect as that of another program.
-    const reconnector = this.reconnectors.get(name);
-    reconnector?.stop();
+    reconnector.stop();
     // A concurrent command may forget this attachment while nbd-client runs, and even make a new one.
     const isCurrent = (): boolean => this.reconnectors.get(name) === reconnector;
     try {
       await disconnectNbdDevice(index);
     } catch (error) {
-      if (reconnector !== undefined && isCurrent())
-        this.track(reconnector.attached).scheduleReconnect();
+      if (isCurrent()) this.track(reconnector.attached).scheduleReconnect();
       throw error;
     }
     if (isCurrent()) this.untrack(name);
@@ -515,7 +521,7 @@ export class Attachments {
     return index === undefined ? [] : [nbdPath(index)];
   }
 
-  /** Returns the path of the device's nbd device if that can write, in which case it counts as a writing client. */
+  /** Returns the /dev/nbdN path if the attachment is writable. Such an attachment counts as a writing client. */
   findWritableNbdPath(name: string): string | undefined {
     const index = this.find(name)?.attached.index;
     return index === undefined || this.options.sysfs.isReadOnly(index) ? undefined : nbdPath(index);
@@ -578,7 +584,7 @@ export class Attachments {
     return reconnector === undefined || this.isGone(reconnector.attached) ? undefined : reconnector;
   }
 
-  /** Also finds an attachment that is gone, because the ends and errors of its connections can arrive late. */
+  /** Also finds an attachment that is gone, because its connections can still report a close or an error. */
   private findByIndex(index: number | undefined): Reconnector | undefined {
     return [...this.reconnectors.values()].find(({ attached }) => attached.index === index);
   }

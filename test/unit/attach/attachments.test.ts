@@ -1,7 +1,7 @@
 // Tests Attachments, which connects the daemon's devices to /dev/nbdN. The NBD server is real, /sys
 // and /proc are fake, and netlink reconfigure requests are recorded instead of being sent to the
 // kernel.
-import { mkdirSync, rmSync } from 'node:fs';
+import { appendFileSync, mkdirSync, readFileSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { SILENT_LOG } from '../../../core/base/ports.ts';
@@ -15,6 +15,7 @@ import { NbdServer } from '../../../daemon/nbd/server/server.ts';
 import { systemCalls } from '../../../daemon/host/os/syscalls.ts';
 import { createNodeLoop } from '../../../daemon/host/os/timing.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
+import { installSlowNbdClient } from '../../support/fakes/slow-nbd-client.ts';
 import { pollUntil } from '../../support/util/poll.ts';
 import { writeFakeFile, root } from './fake-sysfs.ts';
 import { NO_STORES } from '../../support/nbd/no-stores.ts';
@@ -235,6 +236,25 @@ it('keeps an attachment while sysfs cannot be read', () => {
   rmSync(pidFile, { recursive: true });
   writeFakeFile('sys/block/nbd0/pid', `${PID}\n`);
   expect({ paths, errors }).toEqual({ paths: ['/dev/nbd0'], errors: [] });
+});
+
+it('does not disconnect an nbd device that another program has taken during a removal', async () => {
+  const common = { connections: 1, timeoutSeconds: 10, deadSeconds: 300, sizeBytes: SIZE_BYTES };
+  writeFakeFile('sys/block/nbd3/pid', `${PID + 1}\n`);
+  writeAttachState(statePath, BOOT_ID, [
+    { ...common, index: 0, name: 'data', pid: PID },
+    { ...common, index: 3, name: 'data@monday', pid: PID + 1 },
+  ]);
+  const client = installSlowNbdClient(root, 0, PID);
+  appendFileSync(join(root, 'bin/nbd-client'), `echo "$@" >>${root}/calls\n`);
+  const attachments = createAttachments([]);
+  attachments.loadState();
+
+  const removal = attachments.detachWithSnapshots('data');
+  writeFakeFile('sys/block/nbd3/pid', `${PID + 2}\n`);
+  client.resume();
+  await removal.finally(() => client.remove());
+  expect(readFileSync(join(root, 'calls'), 'utf8')).toBe('-d /dev/nbd0\n');
 });
 
 it('accepts a repeated attach, unless it asks for another nbd device or access mode', async () => {
