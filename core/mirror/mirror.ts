@@ -714,7 +714,7 @@ export class MirrorDevice {
    * cannot be written, or null if there is no such error.
    */
   get storeError(): StateFileUnwritable | null {
-    return this.options.superblockStore.errorMessage ?? null;
+    return this.options.superblockStore.stateFileError ?? null;
   }
 
   emit(event: MirrorEventData): void {

@@ -6,13 +6,14 @@
  * Terms:
  *
  * - A *unit* is 8 sectors of a leg's checksum area, or 1024 checksums. A *batch* is a series of adjacent units, which
- *   takes one read and one write on each leg. Parameters count sectors within that area.
+ *   takes one read and one write on each leg. Sector numbers in this file are relative to that area.
  * - A pending change is either an *entry* with new checksums, or a *hole*, for data that has been deallocated.
  * - A leg has *valid* checksums if its superblock says so. The others need a *backfill*, which copies the whole area
  *   from a leg with valid checksums, or zeroes it if there is no such leg.
  * - The *coverage* (coverage.ts) tracks two kinds of regions. In an *uncovered* one, some written blocks have no
  *   checksum until a background scanner adds it. In a *suspect* one, a checksum may be out of date.
- * - A *failed sync* is a flush or FUA write that has failed on all in-sync legs.
+ * - A *failed sync* is a flush or FUA write that has failed on all in-sync legs. The legs may then have dropped
+ *   unflushed writes. The resync rewrites the regions of those *lost writes*.
  *
  * The work is done in passes, one at a time, so that nothing else writes to a unit between the read and
  * the write of its batch. `runPass` has these steps:
@@ -21,16 +22,17 @@
  * 2. Rewrite the units that a leg could not read (unit-repair.ts).
  * 3. Continue the backfill (backfill.ts).
  * 4. Write all pending units in ascending order, several batches at a time. A unit leaves the table
- *    only when every leg with valid checksums has received it.
+ *    only when every leg with valid checksums has received it. If all units were stored, report to the coverage that
+ *    the checksums which the scanner had added before this step are now on the legs.
  * 5. Flush the legs, but only if that makes a leg's checksums valid, or lets the superblock say that no region is
  *    uncovered. Otherwise the checksums become durable with the next flush of a client or of the bitmap cleaner, and
  *    `hasUnsaved` keeps their regions dirty until then.
  * 6. Request a superblock update if the checksums of a leg have been disabled.
  *
- * An error in the checksum area never fails a leg, although the flush of step 5 can. If another leg has stored the
- * batch, the failing leg's checksums are disabled. If the batch has failed on every leg with valid checksums, it stays
- * pending, because the error may be temporary. Only if the table fills up in that state are the checksums given up,
- * so that writes can continue.
+ * A failed read or write in the checksum area never ejects a leg. A failed flush in step 5 can. If another leg has
+ * stored the batch, the failing leg's checksums are disabled. If the batch has failed on every leg with valid
+ * checksums, it stays pending, because the error may be temporary. The checksums are given up only if the table is
+ * full and the previous pass has failed too, so that writes can continue.
  */
 
 import { assert } from '../../base/assert.ts';
@@ -69,7 +71,7 @@ const MAX_SHORT_BATCH_UNITS = 4;
 const BACKFILL_CHUNKS_PER_PASS = 64;
 /** The number of chunks after which `mustBackfillYield` can ask for pauses. */
 const BACKFILL_CHUNKS_WITHOUT_PAUSE = 16;
-/** With one chunk after each pause, a backfill beside writes runs at the default minimum rate of a resync. */
+/** The pause between chunks while clients write. It slows the backfill to the default minimum rate of a resync. */
 const BACKFILL_PAUSE_MS = 250;
 /** The upper limit of the delay between passes, which doubles after each failed pass. */
 const MAX_BACKOFF_MS = 30_000;
@@ -97,7 +99,7 @@ export class ChecksumWriteback {
   private readonly delayMs: number;
   /** The transfers that can be reused, separated by the size of their buffers. */
   private readonly idleIos = { short: [] as ChecksumIo[], long: [] as ChecksumIo[] };
-  /** The units whose data had never been written at assembly, and that no write has been started for. */
+  /** The units whose data was unwritten at assembly, and to which no checksums have been written since. */
   private readonly unusedUnits: RegionBitset;
   /** The units written since the latest flush of all legs began. */
   private unflushed: RegionBitset;
@@ -181,7 +183,7 @@ export class ChecksumWriteback {
   }
 
   /**
-   * Runs passes until all backfills have been copied, for the promotion of a leg. `done` receives 0, or an errno if a
+   * Runs passes until no backfill remains. The promotion of a leg waits for this. `done` receives 0, or an errno if a
    * backfill has to be retried later. A batch that fails meanwhile stays pending, and is not reported.
    */
   drain(done: Callback): void {
@@ -202,7 +204,7 @@ export class ChecksumWriteback {
 
   /**
    * Runs a last pass, which writes what is pending but omits steps 3, 5 and 6, and then calls `done`.
-   * Schedules no further pass until `resume`.
+   * A batch that fails stays pending. Schedules no further pass until `resume`.
    */
   pause(done: () => void): void {
     this.isPaused = true;
@@ -365,7 +367,7 @@ export class ChecksumWriteback {
     const idleIos = this.idleIos[classifyBatch(batch)];
     const io = idleIos.pop() ?? new ChecksumIo(this.mirror);
     let errno: number = ERRNO.OK;
-    // A batch of holes changes nothing where the leg stores no checksums.
+    // Omit the I/O if the batch only removes checksums, and this range of the leg holds none.
     if (!batch.hasEntries && (batch.isUnused || io.isHole(leg, range))) yield* this.waitForLoop();
     else errno = yield* this.readMergeWrite(io, leg, batch, range);
     idleIos.push(io);
@@ -450,8 +452,8 @@ export class ChecksumWriteback {
   }
 
   /**
-   * Performs step 6, without waiting for the update. Passes repeat until an update has committed, so
-   * this pass is added to `failedPasses`, which at least doubles the delay before the next one.
+   * Performs step 6, without waiting for the update. Each pass requests the update again until it has
+   * committed. This pass therefore counts as failed, so that the next one waits at least twice the normal delay.
    */
   private recordDisabledChecksums(): void {
     const { disabledCount } = this;
@@ -478,7 +480,7 @@ export class ChecksumWriteback {
     );
   }
 
-  /** Notes that a flush of all legs begins, which covers every unit that has been written so far. */
+  /** Notes that a flush of all legs begins, which covers every unit written so far. Such flushes never overlap. */
   onFlushStarted(): void {
     // The sets swap roles. After a failed flush, `flushing` still has units, which this flush covers too.
     const { flushing, unflushed } = this;
@@ -497,7 +499,7 @@ export class ChecksumWriteback {
 
   /**
    * Handles a failed sync, which may have dropped the unflushed checksums. All of their regions become uncovered.
-   * `distrust` also makes the dirty ones suspect, because the legs may have kept older checksums there. A clean
+   * The dirty regions also become suspect (`distrust`), because the legs may still hold their old checksums. A clean
    * region can at worst have lost checksums that the scanner had added.
    */
   handleFailedSync(): void {

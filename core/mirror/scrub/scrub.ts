@@ -1,13 +1,16 @@
 /*
  * The scrub of a RAID 1 mirror, which compares the in-sync legs while clients continue their I/O.
  * This file starts and ends the passes over the mirror, and schedules their regions. scrub-pass.ts has
- * the state of one pass, and defines when a pass is incomplete or inconclusive. scrub-region.ts compares
- * and repairs one region, and adds the result to the findings of the pass (scrub-report.ts).
+ * the state of one pass. scrub-region.ts compares and repairs one region, and adds the result to the findings of
+ * the pass (scrub-report.ts). skip-unwritten.ts *skips* a run of never-written regions in one step.
+ *
+ * A pass is *complete* if it has tried to read every range on every leg. It is *conclusive* if it can say for
+ * every range whether the in-sync legs agree.
  *
  * A scrub never guesses which leg is correct. A mismatch is repaired only on request, and only from
  * a leg that the checksums, a majority of votes or the administrator has identified. Other
- * mismatches are only reported. The exception is the automatic scrub after repeated corruption
- * (required-scrub.ts), which repairs what the checksums decide.
+ * mismatches are only reported. One scrub repairs without a request: the automatic scrub after repeated
+ * corruption (required-scrub.ts). It repairs only what the checksums decide.
  *
  * In a repair by majority, each leg normally has one vote. However, data that a resync has copied
  * is not independent evidence. If leg A is corrupt and a new leg C is resynced from A, then A and C
@@ -16,8 +19,9 @@
  *
  * Every superblock update includes a checkpoint with the scrub's position and counts. A scrub
  * requests an update at its start, every minute, and at its end. After a restart of the mirror, a
- * scrub that was running continues by itself, unless it repairs from a specified leg. One that was stopped
- * continues on request. An incomplete pass begins at region 0 again (`ScrubPass.toCheckpoint`).
+ * scrub that was running continues by itself, unless it is automatic, it repairs from a specified leg, or an in-sync
+ * leg is read-only. One that was stopped continues on request. An incomplete pass begins at region 0 again
+ * (`ScrubPass.toCheckpoint`).
  */
 
 import { assert } from '../../base/assert.ts';
@@ -124,7 +128,7 @@ export class Scrub {
   /**
    * Starts a scrub, emits `scrub-started` and returns null, or returns the reason why the scrub cannot
    * start. The latest pass continues from its position if `shouldContinuePass` says so, unless `fromStart`
-   * is true. Otherwise a new pass begins at region 0, which also replaces a running automatic one.
+   * is true. Otherwise a new pass begins at region 0. A running automatic pass is stopped, and never continued.
    */
   start(requested: ScrubRepair, fromStart: boolean, isAutomatic = false): ScrubRefusal | null {
     const { mirror } = this;
@@ -209,7 +213,8 @@ export class Scrub {
   private canStartRegion(): boolean {
     if (!this.isRunning || this.pauseState.phase !== 'unpaused') return false;
     if (this.throttleTimer !== null) return false;
-    const depth = this.throttle.chooseQueueDepth(this.mirror.resync.planTransfers(true));
+    const isComparing = true;
+    const depth = this.throttle.chooseQueueDepth(this.mirror.resync.planTransfers(isComparing));
     return !this.skipper.isBusy && this.listBusyRegions().length < depth;
   }
 
@@ -270,8 +275,8 @@ export class Scrub {
   }
 
   /**
-   * Emits `leg-repaired` once per leg and pass. While mismatches of an earlier pass remain, a repair of a mismatch
-   * emits nothing, because it is taken to be the operator's response to that pass's report.
+   * Emits `leg-repaired` once per leg and pass. If an earlier pass has left mismatches, the repair of a mismatch
+   * emits nothing, because the operator already knows of it. The repair of an unreadable sector is still reported.
    */
   onRepaired(leg: Leg, wasUnreadable: boolean): void {
     const { findings, priorMismatchSectors } = this.pass;
@@ -285,7 +290,8 @@ export class Scrub {
   onRegionDone({ region }: RegionScrubber, outcome: ScrubOutcome): void {
     if (outcome === 'unreadable') this.recordUnreadableRegion(region);
     // If the shutdown cut this region short, move the cursor back to it, so that the region is
-    // scrubbed again when the pass continues.
+    // scrubbed again when the pass continues. Otherwise an unfinished region had too few current
+    // copies, and the scrubber has counted the rest of it as out of sync.
     if (outcome === 'unfinished' && this.isShuttingDown)
       this.pass.cursor = Math.min(this.pass.cursor, region);
     this.onProgress();
@@ -319,8 +325,8 @@ export class Scrub {
   /**
    * Ends a pass that has finished its last region. A complete pass sets the date of the last scrub. A
    * conclusive pass discards the mismatch count of earlier passes, and gives its `voteCandidates` a vote if
-   * no difference remains. After an inconclusive pass, the earlier mismatches may lie in the ranges
-   * without a verdict, so their count is only reduced by what was repaired.
+   * no difference remains. An inconclusive pass may have missed the earlier mismatches, so it only
+   * subtracts the repaired sectors from their count.
    */
   private concludePass(): void {
     const { pass } = this;
@@ -334,7 +340,8 @@ export class Scrub {
     if (findings.isInconclusive) pass.priorMismatchSectors = unrepairedSectors;
     else {
       pass.priorMismatchSectors = 0;
-      this.required.onConclusivePass(unrepairedSectors > 0);
+      const hadMismatches = unrepairedSectors > 0;
+      this.required.onConclusivePass(hadMismatches);
       if (findings.differingSectors === 0) for (const leg of pass.voteCandidates) leg.grantVote();
     }
     this.endPass({ phase: 'done', atMs });
@@ -417,7 +424,7 @@ export class Scrub {
     if (pauseState.phase === 'pausing') pauseState.done();
   }
 
-  /** Keeps the position within a mirror that has shrunk, because a restart discards a checkpoint beyond the end. */
+  /** Limits the cursor to the mirror's new size, because a restart discards a checkpoint beyond the end. */
   onShrunk(): void {
     this.pass.cursor = Math.min(this.pass.cursor, this.mirror.regions);
   }

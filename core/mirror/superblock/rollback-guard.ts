@@ -53,13 +53,13 @@ export class RollbackGuardStore implements SuperblockStore {
     this.latest = latest;
   }
 
-  get errorMessage(): StateFileUnwritable | null {
-    return this.file?.errorMessage ?? null;
+  get stateFileError(): StateFileUnwritable | null {
+    return this.file?.stateFileError ?? null;
   }
 
   /** False if the file is not open, or its last write has failed or is late. */
   get isFileCurrent(): boolean {
-    return this.file?.errorMessage === null && !this.isFileStalled;
+    return this.file?.stateFileError === null && !this.isFileStalled;
   }
 
   /** Gives a file to a mirror that has none. The next commit writes it. */

@@ -46,8 +46,8 @@ interface PendingWrite {
 
 /** Writes superblocks to a mirror state file, one at a time. */
 export class MirrorStateFile {
-  /** The error of the last write, or null if that write has succeeded up to step 2. */
-  errorMessage: StateFileUnwritable | null = null;
+  /** The error of the last write, or null if its first copy became durable. */
+  stateFileError: StateFileUnwritable | null = null;
   private readonly device: BlockDevice;
   private readonly client: DmIoClient;
   /** The encoded superblock that `writeCopy` writes. */
@@ -154,20 +154,20 @@ export class MirrorStateFile {
   }
 
   /**
-   * Updates `errorMessage`, and logs a message if the result differs from the previous one. rollback-guard.ts
-   * also calls this, with ETIMEDOUT, when a write is late. It starts no further write before that one has ended.
+   * Updates `stateFileError`, and logs a message if the result differs from the previous one. rollback-guard.ts
+   * also calls this, with ETIMEDOUT, when a write times out, and then waits for that write before it starts another.
    */
   reportWriteResult(errno: number): void {
     const path = this.device.name;
     const name = errno === ERRNO.OK ? undefined : errnoName(errno);
-    if (name === this.errorMessage?.errno) return;
+    if (name === this.stateFileError?.errno) return;
     const fields = { device: this.mirror?.name ?? '', path };
     if (name === undefined) {
-      this.errorMessage = null;
+      this.stateFileError = null;
       this.mirror?.log.info(fields, 'the mirror state file is writable again');
       return;
     }
-    this.errorMessage = {
+    this.stateFileError = {
       code: 'state-file-unwritable',
       path,
       errno: name,

@@ -29,7 +29,7 @@ export interface SuperblockStore {
   /**
    * Set while the mirror state file cannot be written.
    */
-  readonly errorMessage?: StateFileUnwritable | null;
+  readonly stateFileError?: StateFileUnwritable | null;
   /** Called once, before the first commit, with the mirror that the store belongs to. */
   attach?(mirror: SuperblockContext): void;
 }

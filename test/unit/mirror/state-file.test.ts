@@ -143,10 +143,10 @@ describe('RollbackGuardStore', () => {
     const { device, guard, record } = createGuardedFixture();
     device.fault = () => ERRNO.EIO;
     expect(record()).toBe(0);
-    expect(guard.errorMessage).toMatchObject({ code: 'state-file-unwritable', errno: 'EIO' });
+    expect(guard.stateFileError).toMatchObject({ code: 'state-file-unwritable', errno: 'EIO' });
     device.fault = () => ERRNO.OK;
     expect(record()).toBe(0);
-    expect(guard.errorMessage).toBeNull();
+    expect(guard.stateFileError).toBeNull();
   });
 
   it('commits although the file hangs, and writes the latest update when the file responds', () => {
@@ -158,7 +158,7 @@ describe('RollbackGuardStore', () => {
     runUntilIdle(loop);
     expect(results).toEqual([]);
     clock.advance(5000);
-    expect(guard.errorMessage).toMatchObject({ errno: 'ETIMEDOUT' });
+    expect(guard.stateFileError).toMatchObject({ errno: 'ETIMEDOUT' });
     expect(record()).toBe(0);
     device.release();
     runUntilIdle(loop);
