@@ -46,7 +46,7 @@ export interface Plan {
   readonly otherDevices?: readonly Device[];
   /** The legs whose faults explain an error, in addition to those that `needsAllLegs` implies. */
   readonly neededLegs?: readonly Leg[];
-  /** True if the command would need `--force` to leave out a leg whose superblock it cannot read. */
+  /** True if the command refuses a leg that it cannot read, because that leg may hold data that would be lost. */
   readonly refusesFaultyLegs?: boolean;
   /** True if the command uses the backup filesystem. */
   readonly usesBackups?: boolean;

@@ -16,7 +16,7 @@ const CODES = {
   'a faulty state directory': ['io', 'no-space'],
   'a faulty backup disk': ['io', 'no-space', 'bad-image'],
   'a faulty leg': ['io', 'no-space', 'timeout', 'busy', 'bad-leg', 'no-leg', 'not-movable'],
-  'a faulty leg that may have the newest data': ['would-lose-data'],
+  'a faulty leg whose data would be lost': ['would-lose-data'],
   'a wait for fencing': ['io', 'busy'],
   'a fault on the last leg': ['io', 'no-space', 'timeout', 'busy', 'would-lose-data', 'bad-leg'],
   'a leg that is out of sync': ['busy'],
@@ -85,7 +85,7 @@ export function listCauses(world: World, task: Task, tasks: readonly Task[]): Ca
       'a faulty state directory': world.victims.has('state'),
       'a faulty backup disk': world.victims.has('backups') && plan.usesBackups === true,
       'a faulty leg': neededLegs.some(isFaulty),
-      'a faulty leg that may have the newest data':
+      'a faulty leg whose data would be lost':
         plan.refusesFaultyLegs === true && neededLegs.some(isFaulty),
       'a wait for fencing': devices.some(
         (device) => device.mayWaitForFence && device.legs.some(isFaulty),

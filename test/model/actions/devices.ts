@@ -86,6 +86,8 @@ async function planMirror({ world, device, prng }: Context): Promise<Plan> {
     text: `${legs.map(({ label }) => label).join(' ')} ${JSON.stringify({ ...args, ...options })}`,
     effects: { device: 'present', size: String(sizeBytes), ...toOptionFacts(options) },
     isAlone: true,
+    // The command reads each leg whose content it keeps, to check that the content fits.
+    refusesFaultyLegs: source !== undefined,
     prepare: async () => {
       device.reset(sizeBytes / SECTOR_BYTES, legs);
       device.isDirect = isDirect;
