@@ -68,7 +68,7 @@ export async function runHostChecks(installsLvmFilter = false): Promise<readonly
     checkSystemd(),
     ...(isSystemdRunning() ? [checkMonitor()] : []),
     ...(isUdevRunning() ? [checkUdevRules()] : []),
-    ...checkLvm(),
+    ...(await checkLvm()),
   ];
 }
 

@@ -88,7 +88,7 @@ export async function checkDisk(
       'apt-get install smartmontools',
     );
   const output = await readProgramOutput(smartctl, ['-l', 'scterc', disk], SMARTCTL_TIMEOUT_MS);
-  const text = output?.toString() ?? '';
+  const text = output?.stdout.toString() ?? '';
   if (text === '' || /open device.* failed/.test(text))
     return warn(
       `unknown, because smartctl cannot query ${disk}`,

@@ -8,7 +8,11 @@ import { existsSync, readFileSync, realpathSync, renameSync, writeFileSync } fro
 import { ControlError } from '../../../core/control/error.ts';
 import { describeError } from '../../../daemon/host/os/system-error.ts';
 import type { HostCheck } from './host-check.ts';
-import { findProgram, runProgramSync } from '../../../daemon/host/os/programs.ts';
+import {
+  findProgram,
+  readProgramOutput,
+  runProgramSync,
+} from '../../../daemon/host/os/programs.ts';
 import { tryReadDir } from '../../../daemon/host/os/try-read.ts';
 
 /** The links of all legs and snapshots, present or future. */
@@ -17,7 +21,7 @@ const HIDDEN_LINKS = ['^/dev/disk/by-id/dmiod-leg-', '^/dev/dmiod/.*@'];
 const PATTERNS = HIDDEN_LINKS.map((link) => `"r|${link}|"`);
 const FILTER_START = /^[^#\n]*\bglobal_filter\s*=\s*\[/m;
 const INSTALL_COMMAND = 'dmio doctor --install-lvm-filter';
-/** LVM also reads attached devices, which block while the daemon is stopped. */
+/** LVM also reads attached devices, which block while the daemon does not serve them. */
 const LVM_TIMEOUT_MS = 20_000;
 
 /**
@@ -25,16 +29,17 @@ const LVM_TIMEOUT_MS = 20_000;
  * queried, or if a mirror has a physical volume and the filter is incomplete. Returns no result if
  * LVM is not installed.
  */
-export function checkLvm(): readonly HostCheck[] {
+export async function checkLvm(): Promise<readonly HostCheck[]> {
   const lvm = findProgram('lvm');
   if (lvm === undefined) return [];
   const name = 'LVM';
   const links = ['/dev/disk/by-id', '/dev/dmiod']
     .flatMap((dir) => tryReadDir(dir).map((link) => `${dir}/${link}`))
     .filter((link) => link.includes('/dmiod') && existsSync(link));
-  const volumes = links.length === 0 ? [] : listPhysicalVolumes(lvm);
+  const volumes = links.length === 0 ? [] : await listPhysicalVolumes(lvm);
   if (volumes === null) {
-    const remedy = 'run dmio doctor as root, while dmiod is running';
+    const remedy =
+      'run dmio doctor as root, while dmiod is running and no attached device has failed';
     return [{ name, verdict: 'warn', finding: 'cannot list the physical volumes', remedy }];
   }
   const seen = links.filter((link) => volumes.includes(realpathSync(link)));
@@ -106,20 +111,18 @@ function listMissingPatterns(lvm: string): readonly string[] {
 }
 
 function readFilter(lvm: string): string | null {
-  return runLvm(lvm, 'lvmconfig', 'devices/global_filter');
+  const args = ['lvmconfig', 'devices/global_filter'];
+  const { code, stdout } = runProgramSync(lvm, args, { timeoutMs: LVM_TIMEOUT_MS });
+  return code === 0 ? stdout : null;
 }
 
-function listPhysicalVolumes(lvm: string): readonly string[] | null {
+async function listPhysicalVolumes(lvm: string): Promise<readonly string[] | null> {
   const columns = ['--noheadings', '--options', 'pv_name,vg_name,pv_attr,pv_fmt'];
-  const output = runLvm(lvm, 'pvs', '--all', ...columns);
-  if (output === null) return null;
+  const result = await readProgramOutput(lvm, ['pvs', '--all', ...columns], LVM_TIMEOUT_MS);
+  if (result?.code !== 0) return null;
+  const output = result.stdout.toString();
   // `--all` also lists the devices that are not physical volumes. Those have no format.
   return [...output.matchAll(/^ *(\/\S+) .* lvm2 *$/gm)].flatMap(([, path = '']) =>
     existsSync(path) ? [realpathSync(path)] : [],
   );
-}
-
-function runLvm(lvm: string, ...args: readonly string[]): string | null {
-  const { code, stdout } = runProgramSync(lvm, args, { timeoutMs: LVM_TIMEOUT_MS });
-  return code === 0 ? stdout : null;
 }

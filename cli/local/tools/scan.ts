@@ -89,8 +89,9 @@ export async function glanceAtDisks(
     const { b } = locateSuperblocks(sectors);
     if (b < 0) return [];
     const range = [`bs=${SECTOR_SIZE}`, `skip=${b}`, `count=${2 * SUPERBLOCK_SECTORS}`];
-    const bytes = await readProgramOutput('dd', [`if=${path}`, ...range], timeoutMs);
-    if (bytes === null) silent.push(path);
+    const output = await readProgramOutput('dd', [`if=${path}`, ...range], timeoutMs);
+    if (output === null) silent.push(path);
+    const bytes = output?.stdout;
     if (bytes?.length !== 2 * SUPERBLOCK_BYTES) return [];
     const decode = (at: number) => decodeSuperblock(new Uint8Array(bytes), at, sectors);
     const newer = pickNewerCopy(decode(SUPERBLOCK_BYTES), decode(0));

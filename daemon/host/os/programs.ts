@@ -100,14 +100,15 @@ export function runProgramSync(
 }
 
 /**
- * Returns the output of a program, which is empty if it cannot be run, or null after `timeoutMs`. Unlike
- * `runProgram`, this does not wait for a program that SIGKILL cannot end because a disk hangs.
+ * Returns the exit code and output of a program, or null after `timeoutMs`. If the program cannot be run, the code is
+ * null and the output is empty. Unlike `runProgram`, this does not wait for a program that SIGKILL cannot end because
+ * a disk hangs.
  */
 export function readProgramOutput(
   program: string,
   args: readonly string[],
   timeoutMs: number,
-): Promise<Buffer | null> {
+): Promise<{ readonly code: number | null; readonly stdout: Buffer } | null> {
   return new Promise((resolve) => {
     const child: ChildProcess = spawn(program, args, { stdio: ['ignore', 'pipe', 'ignore'] });
     const chunks: Buffer[] = [];
@@ -117,12 +118,12 @@ export function readProgramOutput(
       child.unref();
       resolve(null);
     }, timeoutMs);
-    const finish = (): void => {
+    const finish = (code: number | null): void => {
       clearTimeout(timer);
-      resolve(Buffer.concat(chunks));
+      resolve({ code, stdout: Buffer.concat(chunks) });
     };
     child.stdout?.on('data', (chunk: Buffer) => chunks.push(chunk));
-    child.on('error', finish).on('close', finish);
+    child.on('error', () => finish(null)).on('close', finish);
   });
 }
 
