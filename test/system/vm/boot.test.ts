@@ -101,8 +101,18 @@ it('mounts a filesystem from fstab at boot, and leaves it and its mirror clean a
     systemctl disable --now dmiod-monitor; dmio doctor | grep -E '^warn +monitor'
     systemctl enable --now dmiod-monitor; dmio doctor | grep -E '^ok +monitor'
     until grep 'but is not attached' <(journalctl -u dmiod-monitor -o cat); do sleep 0.2; done
+    echo THE PRINTED COMMAND FAILS IF THE ATTACH DOES
+    client=$(type -P nbd-client); mv $client /root/
+    fails systemctl restart dmiod-attach@data
+    mv /root/nbd-client $client
     eval "$(dmio status --json | jq -r '.devices[0].conditions[0].command')"
     [ -e /dev/dmiod/data ]; dmio status --check
+    echo LVM HANGS ON A DEVICE THAT THE DAEMON HAS FORGOTTEN, BUT DOCTOR DOES NOT
+    mv /var/lib/dmiod /var/lib/gone; systemctl restart dmiod
+    dmio doctor > /run/doctor; grep -E '^warn +LVM' /run/doctor
+    dmio assemble --scan
+    cmp -n 4096 /dev/dmiod/data /dev/ubdb --ignore-initial=0:1048576
+    until dmio status --check > /dev/null; do sleep 0.2; done
     dmio detach data --unmount --persistent; dmio status --check
     legs_equal
     e2fsck -fn '/dev/ubdb?offset=1048576'`,
