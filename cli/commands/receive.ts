@@ -309,7 +309,8 @@ async function mustCreateDevice(
   const toPeerLeg = (place: string): string =>
     `peer://${place.includes('/') ? place : `${place}/${toLegDeviceName(name)}`}`;
   const mirror = options.on?.map(toPeerLeg) ?? options.mirror?.map(resolveLegPath);
-  const existing = (await context.call('status', {})).devices.find((entry) => entry.name === name);
+  const report = await context.call('status', { name }).catch(fallBackOn(['no-device'], null));
+  const existing = report?.devices[0];
   if (existing?.forward !== undefined)
     throw forwardedError(`cannot overwrite ${name}`, name, existing.forward.host);
   if (existing !== undefined) {

@@ -118,6 +118,11 @@ async function suggestFromStatus(
       ? '. There are no devices'
       : `. Existing devices: ${joinField(devices, 'name')}`;
   }
+  if (
+    device.state === 'failed' &&
+    device.conditions.some((one) => one.code === 'attachment-missing')
+  )
+    return '. This host expects it as an attached disk. For the next step, run: dmio status';
   if (refusal?.code === 'unknown-leg') return `. Its legs are: ${joinField(device.legs, 'leg')}`;
   const isLoss = code === 'would-lose-data' && /^leg (fail|remove)/.test(args.join(' '));
   return isLoss ? `. ${formatHealth(device)}` : '';

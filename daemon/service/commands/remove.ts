@@ -71,6 +71,12 @@ export async function remove(
   });
   await Promise.all([manager.transfers.save(name, null), manager.incidents.save(name, null)]);
   const warnings = [...legWarnings, ...growthWarnings, ...clientWarnings];
+  if ((await attachments.listExpectedDevices()).includes(name)) {
+    warnings.push(
+      `${name} is still set up to attach at boot, so the status lists it as FAILED. ` +
+        `To end that setup, run: dmio detach ${name} --persistent`,
+    );
+  }
   return {
     name,
     notInSync: listOutOfSyncLegs(lastState),

@@ -108,7 +108,10 @@ export async function listSnapshots(
 ): Promise<SnapshotListReport> {
   const devices =
     name === undefined ? manager.devices.listRunning() : [manager.devices.getRunning(name)];
-  const warnings: string[] = [];
+  const unlisted = name === undefined ? [...manager.devices.keys()] : [];
+  const warnings = unlisted
+    .filter((one) => manager.isFailed(one))
+    .map((one) => `cannot list the snapshots of ${one}, because the device has failed`);
   const found = devices.map(async (device) => {
     const { forwarding } = device;
     if (forwarding !== null) {

@@ -128,7 +128,8 @@ export async function start(config?: string, runtimeDir?: string): Promise<void>
     // test that needs io_uring selects it in the configuration.
     engine: loaded.engine ?? ('node' as const),
   };
-  daemon = await Daemon.start({ ...resolveSettings(options, loaded), runtimeDir }, log);
+  const dirs = { runtimeDir, enabledUnitsDir: path('enabled-units') };
+  daemon = await Daemon.start({ ...resolveSettings(options, loaded), ...dirs }, log);
   await daemon.started;
 }
 
