@@ -305,6 +305,8 @@ export class LegManager {
     }
     await checkNotAlreadyLeg(name, path, currentLegs);
     await this.checkNotDuplicate(path);
+    // The replaced leg may already be closed when `hotAdd` returns, if the resync is short.
+    const warnings = this.describeRemovedDisk(replaces);
     try {
       const info = await this.hotAdder.hotAdd({
         path,
@@ -312,7 +314,6 @@ export class LegManager {
         create,
         mode: { writeMostly, replaces },
       });
-      const warnings = this.describeRemovedDisk(replaces);
       return { ...info, isCreated: openLegs.created.includes(path), replaces, warnings };
     } catch (error) {
       if (error instanceof LegNotPersistedError) this.unpersistedLegs.add(path);
