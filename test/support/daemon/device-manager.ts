@@ -78,6 +78,7 @@ const NO_ATTACHMENTS: Partial<Attachments> = {
   listWithSnapshots: () => [],
   detachWithSnapshots: () => Promise.resolve(),
   forgetIoErrors: () => undefined,
+  listExpectedDevices: () => Promise.resolve([]),
 };
 
 /** Runs a command through the daemon's dispatcher. By default, nothing is attached. */

@@ -23,6 +23,7 @@ const attachments: Partial<Attachments> = {
       ? [{ ...({ name } as AttachedDevice), path: '/dev/nbd0' }]
       : [],
   detachWithSnapshots: (name) => Promise.resolve(void dropped.push(name)),
+  listExpectedDevices: () => Promise.resolve([]),
   forgetIoErrors: () => undefined,
   propagateSize: (...args) => {
     sizeUpdates.push(args);
