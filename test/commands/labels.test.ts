@@ -408,6 +408,9 @@ describe('a plain disk', () => {
 
   it('survives a power cut at each write of its conversion', async () => {
     const [a, b] = await createFromPlainDisk();
+    // A cut can fall after the other disk has recorded the re-add, but before the first one has a superblock.
+    // With automatic re-adds, the status gives the command for that only after the first attempt has been refused.
+    await restart('auto-re-add = false');
     await write(8, 2, 1);
     const plain = readFileSync('a').subarray(0, 3 * MIB);
     const cuts: string[] = [];
