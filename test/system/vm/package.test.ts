@@ -79,6 +79,9 @@ it('upgrades under a busy filesystem, refuses removal while mounted, and keeps t
     fails systemctl is-active dmiod.service
     dpkg -i /host/next.deb
     systemctl is-active dmiod.service
+    # The removal has detached the mirror, which is still set up to attach at boot.
+    dmio status data --json | grep -o '"code":"attachment-missing"'
+    systemctl restart dmiod-attach@data
     dmio status data --check
     dpkg --purge dmiod
     for path in /etc/dmiod /var/lib/dmiod /run/dmiod /usr/lib/dmiod /usr/bin/dmio; do [ ! -e $path ]; done
