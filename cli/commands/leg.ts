@@ -7,9 +7,10 @@
 import type { Command } from 'commander';
 import type { LegAddReport, LegReport } from '../../core/control/status.ts';
 import { fallBackOn } from '../../core/base/expected-errors.ts';
-import { isControlError } from '../../core/control/error.ts';
+import { ControlError, isControlError } from '../../core/control/error.ts';
 import { formatBytes } from '../../core/base/units.ts';
 import { reflow } from '../../core/control/reflow.ts';
+import { shell } from '../../core/control/shell-quote.ts';
 import {
   resolveLegPath,
   CommandContext,
@@ -177,10 +178,11 @@ function addLegReAdd(leg: Command): void {
   withExample(command, 'dmio leg re-add data /srv/b.img', 'dmio leg re-add data 1');
   command.action(async (name: string, legArg: string, options: ReAddOptions) => {
     const context = new CommandContext(command);
-    const report = await context.call('leg-re-add', {
-      name,
-      leg: resolveLegOrIndex(legArg),
-      ...options,
+    const args = { name, leg: resolveLegOrIndex(legArg), ...options };
+    const report = await context.call('leg-re-add', args).catch((error: unknown) => {
+      if (!isControlError(error) || error.code !== 'io') throw error;
+      const next = shell`To see what to do next, run: dmio status ${name}`;
+      throw new ControlError(error.code, `${error.message}. ${next}`, error.refusal);
     });
     context.print(report, [
       `${formatLegName(report)} is ${report.state}${formatBytesToCopy(report)}`,

@@ -32,7 +32,8 @@ export function addWait(program: Command): void {
       reflow(`
         Wait until a device meets a condition, for use in scripts. Specify exactly one of --started,
         --in-sync and --event. If the device has failed, the command exits with an error. However,
-        --started keeps waiting, because the device starts when its legs appear.
+        --started keeps waiting, because the device starts when its legs appear. --in-sync also exits
+        with an error if unreadable sectors keep the resync from finishing.
       `),
     )
     .argument('<NAME>', 'name of the device')

@@ -10,7 +10,7 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import { assert } from '../../core/base/assert.ts';
 import { escapeControlChars } from '../../core/base/control-chars.ts';
-import { HEALTH_EXIT_CODES } from '../../core/control/conditions.ts';
+import { sortWorstFirst } from '../../core/control/conditions.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { findEventType } from '../../core/control/events.ts';
 import { classifyHealth } from '../../core/control/redundancy.ts';
@@ -48,8 +48,6 @@ const CONDITION_OF_EVENT: Readonly<Record<string, Condition['code']>> = {
   'snapshot-store-damaged': 'snapshots-lost',
   'snapshot-chunk-unreadable': 'snapshots-lost',
 };
-
-const WORST_FIRST = [...Object.keys(HEALTH_EXIT_CODES), 'HEALTHY', 'ONLINE'];
 
 /** Leaves space for a path in /dev/disk/by-id and what has happened to that disk. */
 const MAX_SUMMARY_LENGTH = 160;
@@ -217,10 +215,6 @@ function addHealth(
   };
 }
 
-function findWorst<T extends Pick<Alert, 'health'>>(items: readonly T[]): T | undefined {
-  return items.toSorted((a, b) => WORST_FIRST.indexOf(a.health) - WORST_FIRST.indexOf(b.health))[0];
-}
-
 /** Returns the first sentence of a message, which says what has happened, shortened for a subject. */
 function summarize(message: string): string {
   const [sentence = ''] = message.split(/\.(?: |$)/);
@@ -264,7 +258,7 @@ function createVanishedAlert(device: string): Alert {
 function createBackAlert(devices: readonly DeviceStatus[]): Alert {
   const subject = 'dmiod is running again';
   const health =
-    findWorst(devices.map((one) => ({ health: classifyHealth(one) })))?.health ?? 'HEALTHY';
+    sortWorstFirst(devices.map((one) => ({ health: classifyHealth(one) })))[0]?.health ?? 'HEALTHY';
   return { kind: 'daemon-back', device: '', leg: null, message: `${subject}.`, health, subject };
 }
 
@@ -282,7 +276,7 @@ export function prefixText({ health }: Alert, sender: string, text: string): str
  * subject, and the body has each distinct message. Control characters are escaped, so that no text can add a header.
  */
 export function formatMail(alerts: readonly Alert[], address: string, sender: string): string {
-  const worst = findWorst(alerts);
+  const [worst] = sortWorstFirst(alerts);
   assert(worst !== undefined, 'a mail without alerts');
   const subject = prefixText(worst, sender, worst.subject);
   const body = [...new Set(alerts.map(({ message }) => message))].flatMap(formatMessage);

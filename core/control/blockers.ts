@@ -24,9 +24,8 @@ const nothingToCompare: Blocker = ({ legs, checksumCoverage }) =>
   'a second leg must be in sync';
 const notInSync: Blocker = ({ legs }) =>
   legs.some(({ state }) => state !== 'in-sync') && 'all legs must be in sync';
-/** Without checksums, a resync cannot skip a bad block. */
-const stuckResync: Blocker = ({ badBlocks, checksumCoverage }) =>
-  badBlocks.length > 0 && checksumCoverage === null && 'the lost sectors must be overwritten';
+const stuckResync: Blocker = ({ failedResyncs }) =>
+  failedResyncs !== undefined && 'the lost sectors must be overwritten';
 const noRecord: Blocker = ({ cause }) =>
   cause?.code === 'state-unwritable' && 'the state directory must be writable';
 /** Dropped snapshots are acknowledged on the legs. */
@@ -64,9 +63,9 @@ export function withDetachStep(name: string, condition: Condition): Condition {
   const device = shellQuote(name);
   // The detach of a failed device succeeds with an error about lost writes, so `&&` would stop there.
   const detach = `dmio detach ${device} --unmount; `;
-  const { code, message, command } = condition;
-  if (code === 'snapshot-store-full')
-    return { ...condition, command: command && `${detach}${command} && dmio attach ${device}` };
+  const { message, command } = condition;
+  if (command?.includes(`dmio snapshot rollback ${device}@`) === true)
+    return { ...condition, command: `${detach}${command} && dmio attach ${device}` };
   const remove = `dmio remove ${device}`;
   const addStep = (text: string): string => text.replaceAll(remove, () => detach + remove);
   return { ...condition, message: addStep(message), command: command && addStep(command) };

@@ -31,7 +31,7 @@ export const HEALTH_EXIT_CODES: Readonly<Record<Condition['health'], number>> = 
   CLOSED: 15,
   ATTENTION: 15,
 };
-const WORST_FIRST = Object.keys(HEALTH_EXIT_CODES);
+const WORST_FIRST = [...Object.keys(HEALTH_EXIT_CODES), 'HEALTHY', 'ONLINE'];
 
 /** Leaves the monthly scrub two weeks to start and finish. */
 const MAX_SCRUB_AGE_DAYS = 45;
@@ -56,10 +56,8 @@ const NO_FINDINGS: Findings = {
   problems: [],
 };
 
-export function sortWorstFirst(conditions: readonly Condition[]): Condition[] {
-  return conditions.toSorted(
-    (a, b) => WORST_FIRST.indexOf(a.health) - WORST_FIRST.indexOf(b.health),
-  );
+export function sortWorstFirst<T extends { readonly health: string }>(items: readonly T[]): T[] {
+  return items.toSorted((a, b) => WORST_FIRST.indexOf(a.health) - WORST_FIRST.indexOf(b.health));
 }
 
 /**

@@ -269,6 +269,8 @@ export interface DeviceStatus {
   readonly bitmap: BitmapStatus | null;
   /** The progress of the current resync, or null if no resync is running. */
   readonly resync: ResyncStatus | null;
+  /** Present while some of the `badBlocks` keep the resync from finishing: how many attempts have failed. */
+  readonly failedResyncs?: number;
   /**
    * Present while new space is zeroed in the background. `doneBytes` is the part of the mirror that is zeroed
    * or written, and `paused` means that the work waits until every leg is in sync.

@@ -207,6 +207,8 @@ export interface RepairContext extends MirrorBase, Geometry, RegionAccess, Flush
 export interface ResyncContext extends RepairContext, ReadRouting {
   /** The sector at which the snapshot store begins, or 0 if the mirror has none. */
   readonly originSectors: number;
+  /** True while no in-sync leg works. */
+  readonly isBroken: boolean;
   /**
    * A scrub can repair a mismatch from the majority of the legs. After `revokeVote`, the leg no
    * longer counts toward that majority.

@@ -4,13 +4,14 @@
  */
 
 import { ControlError } from '../../core/control/error.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { WaitReport } from '../../core/control/status.ts';
 import type { Device } from './device.ts';
 import { FailedDevice } from './failed-device.ts';
 import { fetchServedStatus } from './served-status.ts';
 import type { StartingDevice } from './starting.ts';
 
-const SERVER_POLL_MS = 500;
+const POLL_MS = 500;
 
 type Listener = (name: string) => void;
 
@@ -100,7 +101,8 @@ export interface WaitCondition {
  *   replaced or removed.
  * @throws ControlError with code `timeout`; with code `unreachable` if `signal` is aborted; any
  *   error of `find`; with code `io` if the device could not start or its I/O thread died. With
- *   `isStarted`, that is an error only if another host has taken over the device. The code is
+ *   `isStarted`, that is an error only if another host has taken over the device. The code is also `io`
+ *   if unreadable sectors keep the resync from finishing, and
  *   `unsupported` if a read-only mirror would have to resync.
  */
 export async function waitForDevice(
@@ -112,13 +114,15 @@ export async function waitForDevice(
 ): Promise<WaitReport> {
   let timeoutMessage = '';
   let pollMs = Infinity;
+  let earlierResyncs: number | undefined;
   const check = async (): Promise<WaitReport | null> => {
     const entry = find();
     const forwarding = !isStarted && 'forwarding' in entry ? entry.forwarding : null;
-    pollMs = forwarding === null ? Infinity : SERVER_POLL_MS;
     const local = await entry.status(null, 0);
     const status = forwarding === null ? local : await fetchServedStatus(local, forwarding, 0);
-    const { state, eventNr: currentEventNr, readOnly, legs, cause } = status;
+    const { state, eventNr: currentEventNr, readOnly, legs, cause, failedResyncs = 0 } = status;
+    // A futile retry of the resync raises no event.
+    pollMs = forwarding === null && failedResyncs === 0 ? Infinity : POLL_MS;
     if (forwarding !== null && cause?.code === 'start-failed')
       throw new ControlError('io', `device ${name} has failed: ${cause.error.message}`);
     if (forwarding !== null && legs.length === 0) {
@@ -139,6 +143,14 @@ export async function waitForDevice(
       throw new ControlError(
         'unsupported',
         `device ${name} is degraded, and a read-only mirror cannot resync. To resync it, remove the device and start it without the read-only option`,
+      );
+    }
+    // Only a retry during the wait counts, because the blocks may have been overwritten since the last one.
+    earlierResyncs = Math.min(earlierResyncs ?? failedResyncs, failedResyncs);
+    if (waitsForSync && failedResyncs > Math.max(1, earlierResyncs)) {
+      throw new ControlError(
+        'io',
+        `the resync of ${name} cannot finish, because no leg can read some sectors. To see what to do, run: dmio status ${shellQuote(name)}`,
       );
     }
     const detail = isFailed ? `: ${entry.reason}` : `, event number ${currentEventNr}`;

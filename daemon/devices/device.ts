@@ -306,6 +306,7 @@ export class Device {
       regions,
       bitmap: runtimeStatus.bitmap,
       resync,
+      ...(runtimeStatus.failedResyncs && { failedResyncs: runtimeStatus.failedResyncs }),
       ...(runtimeStatus.zeroing && { zeroing: runtimeStatus.zeroing }),
       scrub,
       checksumCoverage: runtimeStatus.checksumCoverage,

@@ -66,6 +66,7 @@ export async function fetchServedStatus(
     transfers: served.transfers,
     regionMap: served.regionMap,
     legs: served.legs,
+    ...(served.failedResyncs && { failedResyncs: served.failedResyncs }),
     ...(served.zeroing && { zeroing: served.zeroing }),
     ...(served.grownLegs && { grownLegs: served.grownLegs }),
     ...(served.labelAdvice && { labelAdvice: served.labelAdvice }),

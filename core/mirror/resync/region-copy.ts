@@ -123,6 +123,11 @@ export class RegionCopy {
     return this.state.phase !== 'idle';
   }
 
+  /** The first sector of each block that the last copy could not read, although it has reached every leg. */
+  get unreadableBlocks(): readonly number[] {
+    return this.sources.sawDisconnect ? [] : this.sources.skippedBlocks;
+  }
+
   /**
    * Starts copying the region. The owner's `onCopyDone` receives the result. If the region was never
    * written, the copy may cover up to `maxRegions`.

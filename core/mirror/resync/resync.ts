@@ -19,6 +19,7 @@ import { ERRNO } from '../../base/errno.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import { runTaskNow } from '../../block/task.ts';
 import { eraseForeignData } from './foreign-data.ts';
+import { ResyncObstacles } from './obstacles.ts';
 import { RebuildOrder } from './rebuild-order.ts';
 import { ResyncFlusher } from './flusher.ts';
 import { UnreadableRangeReport } from './copy-source.ts';
@@ -46,6 +47,7 @@ export class Resync {
   private readonly mirror: ResyncContext;
   private readonly copies: RegionCopy[] = [];
   readonly unreadable = new UnreadableRangeReport();
+  readonly obstacles = new ResyncObstacles();
   /**
    * The regions that are skipped until the next retry, because their copy failed. For example, no
    * leg could read them, or a write failed on a leg that the mirror cannot do without.
@@ -176,6 +178,7 @@ export class Resync {
   resize(regions: number): void {
     this.failedRegions.resize(regions);
     this.needsRewrite.resize(regions);
+    this.obstacles.clear();
   }
 
   resyncOnDemand(waiter: ResyncWaiter): void {
@@ -288,10 +291,12 @@ export class Resync {
       this.doneBytes += sectorsToBytes(this.mirror.getRegionSectors(region));
     }
     if (outcome === 'resynced') {
+      this.obstacles.set(copy.region, []);
       this.speed.record(this.mirror.clock.nowMs(), this.doneBytes);
       this.reportStart();
     } else if (outcome === 'failed') {
       this.failedRegions.setRange(copy.region, copy.region);
+      this.obstacles.set(copy.region, copy.unreadableBlocks);
       // Without a reachable source all remaining regions would fail too, so skip them until the
       // next retry.
       if (listLegsIfAllUnreachable(this.mirror).length > 0) {
@@ -574,6 +579,7 @@ export class Resync {
     if (this.hasPausedWork() || isPromotionPending || !this.running) return;
     this.running = false;
     for (const copy of this.copies) copy.freeBuffers();
+    this.obstacles.finishRun((region) => this.failedRegions.test(region) && !this.mirror.isBroken);
     const failedCount = this.failedRegions.count;
     this.madeNoProgress = failedCount > 0 && this.doneBytes === 0;
     for (const leg of this.madeNoProgress ? [] : this.mirror.legs) {

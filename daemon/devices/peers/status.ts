@@ -308,6 +308,7 @@ export const servedStatusSchema = fields<ServedStatus>({
     .nullable(),
   bitmap: z.object({ dirtyBytes: amount, areaBytes: amount, misses: amount }).nullable(),
   resync: resync.nullable(),
+  failedResyncs: amount.optional(),
   zeroing: fields<ZeroingStatus>({ ...progress, paused: flag, error: text.optional() }).optional(),
   scrub: scrub.nullable(),
   checksumCoverage: z.number().min(0).max(1).nullable(),

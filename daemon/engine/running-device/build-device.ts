@@ -22,7 +22,7 @@ import { resolveLegTimeoutMs } from '../../../core/control/leg-timeout.ts';
 import { assert } from '../../../core/base/assert.ts';
 import { RemoteLeg } from '../../nbd/remote/leg.ts';
 import type { DeviceSpec, MirrorSpec } from '../../state/spec/spec.ts';
-import { listLostRanges, repairStore } from './store-repair.ts';
+import { listLostRanges, repairStore, ruleOutOutage } from './store-repair.ts';
 import { ForwardTarget } from '../../../core/target/forward.ts';
 import {
   TopDevice,
@@ -120,7 +120,10 @@ export function buildDevice(
   const clientStats = predecessor?.clientStats ?? createClientStats();
   const onEvent = (event: MirrorEvent): void => {
     request.onEvent(event);
-    if (event.kind === 'resync-finished') repairStore(parts, event.unreadable);
+    if (event.kind === 'resync-finished') {
+      ruleOutOutage(parts);
+      repairStore(parts, event.unreadable);
+    }
     if (event.kind === 'scrub-finished') repairStore(parts, listLostRanges(parts));
   };
   const { target, ...built } = buildTarget({ ...request, onEvent }, environment);

@@ -7,14 +7,14 @@ import { sectorsToBytes } from '../../../core/base/units.ts';
 import { REQ_FLAG } from '../../../core/block/op.ts';
 import type { Task } from '../../../core/block/task.ts';
 import { snapshotError } from '../../../core/control/snapshots.ts';
-import { CHECKSUM_BLOCK_SECTORS } from '../../../core/mirror/checksums/block-checksum.ts';
+import type { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { DeviceIo, IoBuffer } from '../../../core/snapshot/io.ts';
 import { attempt, runTask } from '../../../core/snapshot/task.ts';
 import { allocateAligned } from '../../host/os/aligned-memory.ts';
 import type { BuiltDevice } from './build-device.ts';
 import { defineCall } from './call.ts';
 import { requireMirror } from './rpc-legs.ts';
-import { listBadRanges } from './store-repair.ts';
+import { getBadBlockSectors, listBadRanges } from './store-repair.ts';
 
 /** After this time, a call finishes its block and lets the clients run. */
 const MAX_HOLD_MS = 1000;
@@ -41,28 +41,43 @@ function* zeroBadBlocks(parts: BuiltDevice, firstSector: number): Task<ZeroingSt
   const mirror = requireMirror(parts);
   const ofOrigin = new DeviceIo(top.layer ?? suspendable, allocateAligned);
   const ofStore = new DeviceIo(suspendable, allocateAligned);
-  const blockSectors = mirror.checksums === null ? mirror.blockSectors : CHECKSUM_BLOCK_SECTORS;
+  const blockSectors = getBadBlockSectors(mirror);
   const content = new IoBuffer(allocateAligned, sectorsToBytes(blockSectors));
   const zeros = new IoBuffer(allocateAligned, sectorsToBytes(blockSectors));
   const deadlineMs = mirror.clock.nowMs() + MAX_HOLD_MS;
   let zeroedSectors = 0;
+  let sector = firstSector;
   for (const range of listBadRanges(parts)) {
-    const end = range.firstSector + range.sectors;
-    for (let sector = Math.max(firstSector, range.firstSector); sector < end;) {
+    const end = findEndOfDamage(mirror, range.firstSector + range.sectors);
+    for (sector = Math.max(sector, range.firstSector); sector < end; sector += blockSectors) {
       if (mirror.clock.nowMs() > deadlineMs) return { zeroedSectors, nextSector: sector };
       const place = top.layer?.findPlace(sector);
       const io = place === undefined ? ofOrigin : ofStore;
       const sectors = Math.min(blockSectors, end - sector);
       // The layer rewrites its metadata and its free space by itself.
       const isData = place === undefined || place.kind === 'snapshot';
-      if (isData && !(yield* attempt(io.read(sector, sectors, content))).ok) {
-        yield* io.write([{ sector, sectors }], [zeros], REQ_FLAG.FUA);
-        zeroedSectors += sectors;
-      }
-      sector += sectors;
+      if (!isData || (yield* attempt(io.read(sector, sectors, content))).ok) continue;
+      yield* io.write([{ sector, sectors }], [zeros], REQ_FLAG.FUA);
+      zeroedSectors += sectors;
+      // If even the zeros cannot be read, the fault is not in the blocks, and no more may be overwritten.
+      if (showsBadBlocks(mirror, sector)) yield* io.read(sector, sectors, content);
     }
   }
+  mirror.resync.obstacles.clear();
   mirror.scrub.pass.findings.forgetLostRanges();
   mirror.resync.retryNow();
   return { zeroedSectors, nextSector: null };
+}
+
+/** Extends a bad range to the end of its region if the resync has given up there, and may not have read the rest. */
+function findEndOfDamage(mirror: MirrorDevice, knownEnd: number): number {
+  const region = mirror.sectorToRegion(knownEnd - 1);
+  return mirror.resync.obstacles.has(region) && showsBadBlocks(mirror, knownEnd - 1)
+    ? Math.min(mirror.sectors, (region + 1) * mirror.regionSectors)
+    : knownEnd;
+}
+
+/** Returns false in an inconsistent region, where the read of a good block also fails until the resync succeeds (I6). */
+function showsBadBlocks(mirror: MirrorDevice, sector: number): boolean {
+  return !mirror.regionStates.inconsistent.test(mirror.sectorToRegion(sector));
 }

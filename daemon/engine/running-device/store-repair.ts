@@ -2,7 +2,10 @@
  * Connects the bad blocks that a mirror finds with the snapshot layer, which alone knows what the
  * sectors behind the origin hold (core/snapshot/bad-blocks.ts).
  */
+import { ERRNO } from '../../../core/base/errno.ts';
 import type { CorruptRanges } from '../../../core/base/reasons.ts';
+import { CHECKSUM_BLOCK_SECTORS } from '../../../core/mirror/checksums/block-checksum.ts';
+import { waitForCommit } from '../../../core/mirror/legs/membership.ts';
 import type { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import type { Range } from '../../../core/snapshot/io.ts';
 import type { TopDevice } from './top-device.ts';
@@ -25,17 +28,25 @@ export function listLostRanges({ mirror }: Parts): Ranges {
     .map(({ sector, sectors }) => ({ firstSector: sector, sectors }));
 }
 
+/** Returns the unit in which the mirror loses data. */
+export function getBadBlockSectors({ checksums, blockSectors }: MirrorDevice): number {
+  return checksums === null ? blockSectors : CHECKSUM_BLOCK_SECTORS;
+}
+
 /**
- * Returns the ranges that no in-sync leg can supply, in ascending order. A mirror without checksums keeps no
- * bad block list, and knows them only from its last scrub and from the resync, which they hold up.
+ * Returns the ranges that no in-sync leg can supply, in ascending order: those in the bad block list, and those that
+ * hold up the resync. A mirror without checksums adds nothing to that list, and relies on its last scrub instead.
  */
 export function listBadRanges(parts: Parts): Ranges {
   const { mirror } = parts;
   if (mirror === null) return [];
-  if (mirror.checksums !== null) return mirror.badBlocks.ranges;
-  const sectors = mirror.blockSectors;
-  const skipped = mirror.skippedBlocks.list().map((firstSector) => ({ firstSector, sectors }));
-  const all = [...mirror.badBlocks.ranges, ...skipped, ...listLostRanges(parts)];
+  const unit = getBadBlockSectors(mirror);
+  const obstacles = mirror.resync.obstacles.list().map((sector) => {
+    const firstSector = sector - (sector % unit);
+    return { firstSector, sectors: Math.min(unit, mirror.sectors - firstSector) };
+  });
+  const scrubbed = mirror.checksums === null ? listLostRanges(parts) : [];
+  const all = [...mirror.badBlocks.ranges, ...obstacles, ...scrubbed];
   const merged: Ranges[number][] = [];
   for (const range of all.sort((a, b) => a.firstSector - b.firstSector)) {
     const last = merged.at(-1);
@@ -49,6 +60,18 @@ export function listBadRanges(parts: Parts): Ranges {
       };
   }
   return merged;
+}
+
+/**
+ * Writes the superblocks if unreadable blocks hold up the resync, as md does to record its bad blocks. A source with a
+ * loose cable fails that write too, so that the mirror reports a failed leg and not lost data.
+ */
+export function ruleOutOutage({ mirror }: Parts): void {
+  if (mirror === null || mirror.resync.obstacles.failedRuns === 0 || mirror.limits.readOnly) return;
+  mirror.updateQueue.requestUpdate();
+  waitForCommit(mirror, (errno) => {
+    if (errno !== ERRNO.OK) mirror.resync.obstacles.clear();
+  });
 }
 
 /** Returns the ranges in which a read, a resync or the last scrub has found damage on an active leg. */

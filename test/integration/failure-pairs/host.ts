@@ -39,11 +39,11 @@ export class Host {
     return `dmio backup data ${this.backupDisk}/data --keep 2 --keep-daily 14 --compare-every 30d --if-active`;
   }
 
-  async setUp(reAddDelaySeconds: number): Promise<void> {
+  async setUp(reAddDelaySeconds: number, createOptions = ''): Promise<void> {
     writeFileSync(join(this.dir, 'dmiod.toml'), `re-add-delay = ${reAddDelaySeconds}\n`);
     const [first, second] = await Promise.all([this.addDisk(), this.addDisk(), this.boot()]);
     await this.mustRun(
-      `dmio create data --mirror ${first.path} ${second.path} --snapshot-space 5M --assume-clean`,
+      `dmio create data --mirror ${first.path} ${second.path} --snapshot-space 5M --assume-clean ${createOptions}`,
     );
     await this.write(0, WRITTEN_MIBS);
     await this.mustRun(this.backupJob);

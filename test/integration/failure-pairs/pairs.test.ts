@@ -154,18 +154,95 @@ const CASES = Object.entries(FAILURES).flatMap(([first, one]) =>
   }),
 );
 
+async function withHost(run: (host: Host) => Promise<void>, createOptions?: string) {
+  const host = new Host(createTempDir());
+  try {
+    await host.setUp(IS_LONG_RUN ? 10 : 1, createOptions);
+    await run(host);
+  } catch (error) {
+    if (error instanceof Error) error.stack = `${error.stack}\n${host.transcript.join('\n')}`;
+    throw error;
+  } finally {
+    await host.close();
+  }
+}
+
 it.each(CASES.map((one) => [`${one.first}, and then ${one.second}${one.where}`, one] as const))(
   'leads to the end of %s',
-  async (_, { failures, isSameDisk }) => {
-    const host = new Host(createTempDir());
-    try {
-      await host.setUp(IS_LONG_RUN ? 10 : 1);
-      await expectRecovery(host, failures, isSameDisk);
-    } catch (error) {
-      if (error instanceof Error) error.stack = `${error.stack}\n${host.transcript.join('\n')}`;
-      throw error;
-    } finally {
-      await host.close();
-    }
-  },
+  (_, { failures, isSameDisk }) => withHost((host) => expectRecovery(host, failures, isSameDisk)),
 );
+
+describe('a rebuild from a disk with more damage than the bad block list can take', () => {
+  const FIRST_BYTE = 4 * MIB;
+
+  /** Makes `count` sectors unreadable, kills the other disk, and replaces that disk. */
+  async function rebuild(host: Host, count: number, strideBytes: number): Promise<void> {
+    const [dead, source] = host.disks as [FaultyDisk, FaultyDisk];
+    for (let i = 0; i < count; i += 1) source.damageSector(MIB + FIRST_BYTE + i * strideBytes);
+    await failDisk(host, dead);
+    await host.mustRun(`dmio leg replace data ${dead.path} ${(await host.addDisk()).path}`);
+    await host.waitUntil(({ failedResyncs }) => failedResyncs !== undefined);
+  }
+
+  it.each([
+    ['a scratch', '', 160, 512, 160 * 512],
+    ['a scratch without checksums', '--checksums off', 160, 512, 160 * 512],
+    ['scattered sectors', '', 260, 8192, 260 * 4096],
+  ])('ends with one command after %s', (_, options, count, strideBytes, lostBytes) =>
+    withHost(async (host) => {
+      await rebuild(host, count, strideBytes);
+      const { conditions } = await host.waitUntil(() => true);
+      expect(conditions.find(({ command }) => command)?.command).toBe('dmio zero-bad-blocks data');
+      const { stdout } = await host.run('dmio zero-bad-blocks data --json');
+      expect(JSON.parse(stdout)).toMatchObject({ zeroedBytes: lostBytes });
+      await followAdvice(host);
+      await host.mustRun('dmio status --check');
+      expect(host.transcript.filter((run) => run.startsWith('$ dmio zero'))).toHaveLength(1);
+      const end = FIRST_BYTE + count * strideBytes;
+      const reads = [`read -q -P 0 ${FIRST_BYTE} 512`, `read -q -P 1 ${end} ${8 * MIB - end}`];
+      expect(await host.runIo(...reads, 'read -q 0 8M')).toBe(true);
+    }, options),
+  );
+
+  it('ends a wait for the rebuild with an error', () =>
+    withHost(async (host) => {
+      await rebuild(host, 64, 512);
+      const waiting = host.run('dmio wait data --in-sync');
+      const state = { hasEnded: false };
+      void waiting.finally(() => (state.hasEnded = true));
+      // This saves the 30 seconds until the next automatic retry.
+      while (!state.hasEnded) await host.mustRun('dmio resync data');
+      expect(await waiting).toMatchObject({
+        code: 1,
+        stderr: expect.stringContaining('cannot finish') as string,
+      });
+    }));
+
+  it('is not confused with a loose cable', () =>
+    withHost(async (host) => {
+      const [dead, source] = host.disks as [FaultyDisk, FaultyDisk];
+      await failDisk(host, dead);
+      await host.mustRun('dmio resync data --pause');
+      await host.mustRun(`dmio leg replace data ${dead.path} ${(await host.addDisk()).path}`);
+      source.fail();
+      await host.run('dmio resync data');
+      await host.waitUntil(({ state, badBlocks }) => state === 'failed' && badBlocks.length === 0);
+      source.recover();
+      await host.mustRun('dmio wait data --in-sync');
+      await followAdvice(host);
+      expect(host.transcript.join()).not.toContain('zero-bad-blocks');
+      expect(await readAll(host, undefined)).toBe(true);
+    }));
+});
+
+it('replaces a disk that has died after it was failed manually', () =>
+  withHost(async (host) => {
+    const [disk] = host.disks as [FaultyDisk];
+    await host.mustRun(`dmio leg fail data ${disk.path}`);
+    disk.fail();
+    // Like md, dmiod does not touch a failed disk, so only the re-add can find out.
+    const { stderr } = await host.run(`dmio leg re-add data ${disk.path}`);
+    expect(stderr).toContain('dmio status data');
+    await followAdvice(host);
+    await host.mustRun('dmio status --check');
+  }));

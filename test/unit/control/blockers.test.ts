@@ -47,6 +47,14 @@ it('needs attention if no leg accepts the zeros for new space', () => {
   expect(conditions).toMatchObject([{ code: 'no-space', health: 'ATTENTION' }]);
 });
 
+it('detaches a device before it rolls the device back', () => {
+  const cause = { code: 'transfer-unfinished', snapshot: 'mon' } as const;
+  const { conditions } = makeDeviceStatus({ cause });
+  expect(conditions.map((condition) => withDetachStep('data', condition).command)).toEqual([
+    'dmio detach data --unmount; dmio snapshot rollback data@mon && dmio attach data',
+  ]);
+});
+
 it('detaches a device before it removes the device', () => {
   const cause = { code: 'taken-over', leg: 'b', detail: null } as const;
   const { conditions } = makeDeviceStatus({ state: 'failed', cause });
