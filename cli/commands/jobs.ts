@@ -2,7 +2,9 @@
  * What scheduled snapshots, backups and replications have in common. Each job tells the daemon its own
  * command line, so that the status can advise repeating the job with its credentials and its retention.
  */
+import { readFileSync } from 'node:fs';
 import type { Command } from 'commander';
+import { isSystemError } from '../../core/base/expected-errors.ts';
 import { hasRetention, type RetentionPolicy } from '../../core/base/retention.ts';
 import { ControlError, getErrorMessage } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
@@ -20,7 +22,7 @@ interface JobOptions extends RetentionPolicy {
 export interface Job {
   /** The command line that repeats the run. */
   readonly command: string;
-  /** True if the options show that nobody may be watching the run. */
+  /** True if a scheduler has started the run, or if the run has an option that is meant for one. */
   readonly isScheduled: boolean;
 }
 
@@ -38,12 +40,26 @@ export function describeJob(command: Command, operands: readonly string[]): Job 
   });
   const given = command.opts<JobOptions>();
   const { ifActive = false, maxAge, dryRun = false } = given;
+  const hasJobOption = ifActive || hasRetention(given) || typeof maxAge === 'number';
   const unit = process.env['DMIO_JOB_UNIT'];
   const words = [...listNames(command), ...operands, ...options];
   return {
     command: unit === undefined ? words.map(shellQuote).join(' ') : formatUnitStart(unit),
-    isScheduled: !dryRun && (ifActive || hasRetention(given) || typeof maxAge === 'number'),
+    isScheduled: !dryRun && (hasJobOption || isStartedByScheduler()),
   };
+}
+
+/** Returns true under a systemd timer (TRIGGER_UNIT in systemd.exec(5)), and in the service of cron or anacron. */
+function isStartedByScheduler(): boolean {
+  if (process.env['TRIGGER_UNIT']?.endsWith('.timer') === true) return true;
+  try {
+    return /\/(cron|crond|cronie|anacron)\.service$/m.test(
+      readFileSync('/proc/self/cgroup', 'utf8'),
+    );
+  } catch (error) {
+    if (isSystemError(error)) return false;
+    throw error;
+  }
 }
 
 export function formatUnitStart(unit: string): string {

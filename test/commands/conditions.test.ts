@@ -281,6 +281,13 @@ describe('a job that has never succeeded', () => {
     expect(await listCodes()).toEqual([]);
   });
 
+  it('needs no option if a timer has started it', async () => {
+    process.env['TRIGGER_UNIT'] = 'nightly.timer';
+    await dmio("backup data 'b k'").finally(() => delete process.env['TRIGGER_UNIT']);
+    rmSync('b k');
+    await expectLifecycle('job-failed');
+  });
+
   it('differs from a mistyped manual command', async () => {
     await expectRefused(1, /not a directory/, "backup data 'b k'");
     expect(await listCodes()).toEqual([]);

@@ -64,3 +64,25 @@ it('gets all files back after a copy from a snapshot has filled the store, on ex
   );
   expect(code).toBe(0);
 });
+
+it('reports a first backup that fails under cron or a timer, but not a mistyped one', async () => {
+  guest = new Guest('jobs', { legBytes: 64 * 2 ** 20 });
+  const { code } = await guest.boot(
+    `dmio create data --mirror /dev/ubdb /dev/ubdc
+    dmio wait data --in-sync
+    backup="$(command -v dmio) backup data /dev/null/data"
+    fails $backup
+    dmio status --check
+
+    # Debian's cron runs its jobs in its own service.
+    fails systemd-run --wait --unit cron $backup
+    fails dmio status --check
+    $backup --forget
+    dmio status --check
+
+    systemd-run --unit nightly --on-active 1 --timer-property AccuracySec=1 $backup
+    until systemctl -q is-failed nightly; do sleep 0.2; done
+    fails dmio status --check`,
+  );
+  expect(code).toBe(0);
+});
