@@ -43,7 +43,8 @@ async function expectLittleWork(host: MoveHost, ...commands: string[]): Promise<
   const legs = await getLegStats(host);
   expect(legs.length).toBeGreaterThan(1);
   for (const { read, write, zeroes } of legs) {
-    expect(read.bytes + write.bytes).toBeLessThan(512 * MIB);
+    // On a disk, a scrub reads up to 256 MiB at the end of each unwritten range, of which the store has several.
+    expect(read.bytes + write.bytes).toBeLessThan(GIB);
     expect(read.requests + write.requests + zeroes.requests).toBeLessThan(20_000);
   }
   await runIo(host, 'read -P 7 20G 8M', 'read -P 0 63G 1M');

@@ -83,7 +83,7 @@ const HOT_REMOVAL = `
 
   step A FAILED DEVICE IS DETACHED AT ONCE
   unplug \${disk[@]:6:2}; systemctl restart dmiod
-  shows idle 'No leg is available'
+  shows idle 'No leg with the current data'
   refused 1 timeout 200 dmio detach idle --unmount; fails mountpoint -q /srv/idle
   dmio remove idle
   dmio detach byid --force; umount /srv/byid`;
@@ -196,7 +196,7 @@ const SECOND_BOOT = `
   : > /etc/crypttab; : > /etc/fstab; fstab late x-systemd.device-timeout=5
   systemctl -q disable late-disks
   cat > /root/emergency <<'C'
-  until dmio status late | grep 'No leg is available' > /run/emergency; do sleep 2; done
+  until dmio status late | grep 'No leg with the current data' > /run/emergency; do sleep 2; done
   modprobe loop; losetup --find /root/late1
   ${quoteManual('tasks/troubleshooting.md', 'The boot ends in emergency mode', 'late').replace('systemctl default', '$& --no-block')}
 C`;
