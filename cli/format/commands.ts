@@ -23,8 +23,10 @@ export function formatMessage(message: string): string[] {
   ];
 }
 
-/** Returns the lines into which `wrap` breaks the text, while it cannot see the spaces within commands. */
+export const SPACE_IN_COMMAND = '\0';
+
+/** Returns the lines into which `wrap` breaks the text, in which the commands have SPACE_IN_COMMAND for a space. */
 export function keepCommandsWhole(text: string, wrap: (text: string) => string[]): string[] {
-  const hidden = text.replace(COMMAND, (command) => command.replaceAll(' ', '\0'));
-  return wrap(hidden).map((line) => line.replaceAll('\0', ' '));
+  const hidden = text.replace(COMMAND, (command) => command.replaceAll(' ', SPACE_IN_COMMAND));
+  return wrap(hidden).map((line) => line.replaceAll(SPACE_IN_COMMAND, ' '));
 }

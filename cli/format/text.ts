@@ -5,7 +5,7 @@
  */
 import { formatBytes } from '../../core/base/units.ts';
 import type { DeviceState, LegState } from '../../core/control/status.ts';
-import { keepCommandsWhole } from './commands.ts';
+import { keepCommandsWhole, SPACE_IN_COMMAND } from './commands.ts';
 
 type Color = 'green' | 'yellow' | 'red';
 
@@ -222,19 +222,21 @@ export function clipToSize(
 }
 
 /**
- * Wraps a line to `columns` at spaces, or inside a word that is too long, and indents the
- * continuation lines. Messages are wrapped instead of clipped because they often end with a command
- * to run. Only the first line keeps the color mark.
+ * Wraps a line for a screen, which clips whatever exceeds `columns`, and indents the continuation lines.
+ * A command or a word is broken only if it does not fit on a line. Only the first line keeps the color mark.
  */
 export function wrapLine(columns: number, line: Line): readonly Line[] {
-  let rest = plainText(line);
-  const indent = ' '.repeat(Math.min(4 + rest.search(/\S|$/), columns >> 1));
-  const lines: string[] = [];
-  while (rest.length > columns) {
-    const blank = rest.lastIndexOf(' ', columns);
-    const end = blank > indent.length ? blank : columns;
-    lines.push(rest.slice(0, end).trimEnd());
-    rest = indent + rest.slice(end).trimStart();
-  }
-  return [...lines, rest].map((text, i) => (i === 0 ? withText(line, text) : text));
+  const indent = ' '.repeat(Math.min(4 + plainText(line).search(/\S|$/), columns >> 1));
+  const wrapped = keepCommandsWhole(plainText(line), (text) => {
+    const lines: string[] = [];
+    let rest = text;
+    while (rest.length > columns) {
+      const blanks = [' ', SPACE_IN_COMMAND].map((blank) => rest.lastIndexOf(blank, columns));
+      const blank = blanks.find((at) => at > indent.length);
+      lines.push(rest.slice(0, blank ?? columns).trimEnd());
+      rest = indent + rest.slice(blank === undefined ? columns : blank + 1).trimStart();
+    }
+    return [...lines, rest];
+  });
+  return wrapped.map((text, i) => (i === 0 ? withText(line, text) : text));
 }

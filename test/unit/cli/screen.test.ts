@@ -54,3 +54,11 @@ it('omits the byte counts from a progress line that is too wide', () => {
   const short = '[=====>..............]  25.0 %  1 B/s  about 3 s left';
   expect(formatProgress(progress, 60)).toBe(short);
 });
+
+it('breaks a command on a screen only if it does not fit on a line', () => {
+  expect(wrapLine(30, 'Otherwise, use "dmio leg re-add data 1"')).toEqual([
+    'Otherwise, use',
+    '    "dmio leg re-add data 1"',
+  ]);
+  expect(wrapLine(20, '"dmio leg re-add data 1"')).toEqual(['"dmio leg re-add', '    data 1"']);
+});

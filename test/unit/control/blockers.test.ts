@@ -62,3 +62,15 @@ it('detaches a device before it removes the device', () => {
     'dmio detach data --unmount; dmio remove data',
   ]);
 });
+
+it('offers to continue from the stale leg, and not from the leg that has just died', () => {
+  const { conditions } = makeDeviceStatus({
+    state: 'failed',
+    cause: { code: 'all-legs-failed', canAssemble: true },
+    legs: [
+      makeLegStatus(0, { leg: '/dead', state: 'resyncing', repairing: true }),
+      makeLegStatus(1, { leg: '/stale', state: 'failed' }),
+    ],
+  });
+  expect(conditions[0]?.message).toContain('"dmio remove data; dmio assemble /stale"');
+});
