@@ -16,6 +16,8 @@ export function addZeroBadBlocks(program: Command): void {
 
         Find the files that use these blocks first, because afterward they are read without an error.
         This command names them: find MOUNTPOINT -xdev -type f -exec cat {} + >/dev/null
+
+        Like any write over a bad block, the zeros cost the snapshots the whole chunk, and can fill their store.
       `),
     )
     .argument('<NAME>', 'name of the mirror');

@@ -167,10 +167,13 @@ function* checkRedundancy(
   const targets = legs.filter((leg) => leg.state === 'resyncing' && !device.readOnly);
   const severity = healthy.length < 2 ? 'critical' : 'warning';
   for (const status of legs) {
-    // The replacement of a leg stands for that leg, whether the replacement works or has failed.
+    if (healthy.includes(status) || targets.includes(status)) continue;
+    const problem = classifyDownLeg(device, status, history, findings);
+    // The replacement of a leg stands for that leg, whether the replacement works or has failed. However, only
+    // the old leg can have a copy of a bad block.
     const isReplaced = legs.some(({ replaces }) => replaces === status.leg);
-    if (healthy.includes(status) || targets.includes(status) || isReplaced) continue;
-    yield { severity, ...classifyDownLeg(device, status, history, findings), leg: status.leg };
+    const mayRescue = device.badBlocks.length > 0 && problem.code === 'leg-needs-re-add';
+    if (!isReplaced || mayRescue) yield { severity, ...problem, leg: status.leg };
   }
   if (resync?.paused === true) yield { code: 'resync-paused' };
   else if (state === 'resyncing') yield { code: 'resyncing', legs: targets.map(({ leg }) => leg) };
@@ -261,17 +264,21 @@ function getAttempts({ recovery }: LegStatus): { attempts: number; lastError: Er
   return recovery !== null && 'attempts' in recovery ? recovery : { attempts: 0, lastError: null };
 }
 
-function* checkIntegrity(device: DeviceStatus, { mountPoints }: Findings): Generator<Problem> {
-  const { cause, scrub, legs, badBlocks } = device;
+function* checkIntegrity(device: DeviceStatus, findings: Findings): Generator<Problem> {
+  const { cause, scrub, legs, badBlocks, snapshots } = device;
   if (badBlocks.length > 0) {
     const known = cause?.code === 'unrecoverable-corruption' ? cause : null;
+    const isFormer = ({ state, replaces }: LegStatus): boolean =>
+      state !== 'in-sync' && state !== 'resyncing' && replaces === null;
+    const inactiveLegs = known?.inactiveLegs ?? legs.filter(isFormer).map(({ leg }) => leg);
     yield {
       code: known?.hasConflict === true ? 'conflicting-blocks' : 'unrecoverable-corruption',
       ranges: badBlocks.slice(0, MAX_LISTED_RANGES),
       hasMoreRanges: badBlocks.length > MAX_LISTED_RANGES,
-      inactiveLegs: known?.inactiveLegs ?? [],
+      inactiveLegs: inactiveLegs.filter((leg) => !findings.absentLegs.includes(leg)),
       ...(known?.hasConflict === true && { hasConflict: true }),
-      mountPoints,
+      mountPoints: findings.mountPoints,
+      hasSnapshots: (snapshots?.count ?? 0) > 0,
     };
   } else if (scrub !== null && scrub.mismatchedBytes > 0) yield classifyMismatches(legs, scrub);
   for (const { leg, cause: suspicion } of listUnscrubbedLegs(legs)) {

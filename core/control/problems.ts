@@ -422,13 +422,19 @@ const PROBLEMS = {
   'unrecoverable-corruption': {
     code: 'unrecoverable-corruption',
     health: 'INCONSISTENT',
-    advise: (name, corrupt: CorruptRanges & { readonly mountPoints?: readonly string[] }) => {
-      const { mountPoints = [] } = corrupt;
+    advise: (name, corrupt: BadBlocks) => {
+      const { mountPoints = [], inactiveLegs, hasSnapshots = false } = corrupt;
       const dirs = mountPoints.map((path) => shell`${path}`).join(' ') || 'MOUNTPOINT';
+      const oldDisk =
+        inactiveLegs.length > 0
+          ? ''
+          : `. If a disk that you have replaced still works, "${shell`dmio leg add ${name} DISK --force`}" may recover them`;
+      const cost = hasSnapshots
+        ? '. Copy what you need from the snapshots first, because they lose the chunks around these sectors, and a full store drops them'
+        : '';
       return advise(
-        `${describeCorruptRanges(corrupt, name)}. If a disk that you have replaced still works, ` +
-          `"${shell`dmio leg add ${name} DISK --force`}" may recover them. Otherwise, find the damaged files with ` +
-          `"find ${dirs} -xdev -type f -exec cat {} + >/dev/null", and restore them from a backup`,
+        `${describeCorruptRanges(corrupt, name)}${oldDisk}. Otherwise, find the damaged files with ` +
+          `"find ${dirs} -xdev -type f -exec cat {} + >/dev/null", and restore them from a backup${cost}`,
         'To give up the sectors that are then still bad',
         shell`dmio zero-bad-blocks ${name}`,
       );
@@ -782,6 +788,11 @@ interface LostLegs {
   /** The legs that had left the mirror before, and that once had all its data. */
   readonly staleLegs: readonly string[];
   readonly canAssemble: boolean;
+}
+
+interface BadBlocks extends CorruptRanges {
+  readonly mountPoints?: readonly string[];
+  readonly hasSnapshots?: boolean;
 }
 
 interface Mismatches {

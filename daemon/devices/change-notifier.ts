@@ -122,7 +122,7 @@ export async function waitForDevice(
     const status = forwarding === null ? local : await fetchServedStatus(local, forwarding, 0);
     const { state, eventNr: currentEventNr, readOnly, legs, cause, failedResyncs = 0 } = status;
     // A futile retry of the resync raises no event.
-    pollMs = forwarding === null && failedResyncs === 0 ? Infinity : POLL_MS;
+    pollMs = forwarding === null && state !== 'resyncing' ? Infinity : POLL_MS;
     if (forwarding !== null && cause?.code === 'start-failed')
       throw new ControlError('io', `device ${name} has failed: ${cause.error.message}`);
     if (forwarding !== null && legs.length === 0) {
@@ -147,7 +147,7 @@ export async function waitForDevice(
     }
     // Only a retry during the wait counts, because the blocks may have been overwritten since the last one.
     earlierResyncs = Math.min(earlierResyncs ?? failedResyncs, failedResyncs);
-    if (waitsForSync && failedResyncs > Math.max(1, earlierResyncs)) {
+    if (waitsForSync && failedResyncs > earlierResyncs) {
       throw new ControlError(
         'io',
         `the resync of ${name} cannot finish, because no leg can read some sectors. To see what to do, run: dmio status ${shellQuote(name)}`,

@@ -13,13 +13,18 @@ export class ResyncObstacles {
   failedRuns = 0;
   private readonly blocksByRegion = new Map<number, readonly number[]>();
 
-  /** Returns the first sector of each block. Returns none during the first run, whose errors may be an outage. */
+  /** True once a second run has failed, because the errors of one run may stem from a short outage. */
+  get areConfirmed(): boolean {
+    return this.failedRuns >= 2;
+  }
+
+  /** Returns the first sector of each block, or nothing unless `areConfirmed` is true. */
   list(): number[] {
-    return this.failedRuns === 0 ? [] : [...this.blocksByRegion.values()].flat();
+    return this.areConfirmed ? [...this.blocksByRegion.values()].flat() : [];
   }
 
   has(region: number): boolean {
-    return this.failedRuns > 0 && this.blocksByRegion.has(region);
+    return this.areConfirmed && this.blocksByRegion.has(region);
   }
 
   /** Replaces the blocks of a region, each of which is given by its first sector. */

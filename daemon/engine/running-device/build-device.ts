@@ -22,7 +22,7 @@ import { resolveLegTimeoutMs } from '../../../core/control/leg-timeout.ts';
 import { assert } from '../../../core/base/assert.ts';
 import { RemoteLeg } from '../../nbd/remote/leg.ts';
 import type { DeviceSpec, MirrorSpec } from '../../state/spec/spec.ts';
-import { listLostRanges, repairStore, ruleOutOutage } from './store-repair.ts';
+import { confirmObstacles, listLostRanges, repairStore, retryObstacles } from './store-repair.ts';
 import { ForwardTarget } from '../../../core/target/forward.ts';
 import {
   TopDevice,
@@ -121,9 +121,10 @@ export function buildDevice(
   const onEvent = (event: MirrorEvent): void => {
     request.onEvent(event);
     if (event.kind === 'resync-finished') {
-      ruleOutOutage(parts);
+      confirmObstacles(parts);
       repairStore(parts, event.unreadable);
     }
+    if (event.kind === 'leg-re-added') retryObstacles(parts);
     if (event.kind === 'scrub-finished') repairStore(parts, listLostRanges(parts));
   };
   const { target, ...built } = buildTarget({ ...request, onEvent }, environment);

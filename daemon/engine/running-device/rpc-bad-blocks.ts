@@ -77,7 +77,7 @@ function findEndOfDamage(mirror: MirrorDevice, knownEnd: number): number {
     : knownEnd;
 }
 
-/** Returns false in an inconsistent region, where the read of a good block also fails until the resync succeeds (I6). */
+/** Returns false in an inconsistent region, where even a good block is unreadable until the resync succeeds (I6). */
 function showsBadBlocks(mirror: MirrorDevice, sector: number): boolean {
   return !mirror.regionStates.inconsistent.test(mirror.sectorToRegion(sector));
 }

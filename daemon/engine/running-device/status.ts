@@ -102,11 +102,11 @@ export function getRuntimeStatus(
     found?.code === 'unrecoverable-corruption'
       ? { ...found, ranges: locateRanges(parts.top, found.ranges) }
       : found;
-  const { failedRuns } = mirror.resync.obstacles;
+  const { areConfirmed, failedRuns } = mirror.resync.obstacles;
   const all = {
     ...common,
     ...rest,
-    ...(failedRuns > 0 && { failedResyncs: failedRuns }),
+    ...(areConfirmed && { failedResyncs: failedRuns }),
     badBlocks: locateRanges(parts.top, listBadRanges(parts)),
     scrub: withStoreRanges(getScrubStatus(mirror), parts),
     regionMap: cells > 0 ? formatStatusMap(mirror, cells) : null,

@@ -1,5 +1,5 @@
 /**
- * Connects the bad blocks that a mirror finds with the snapshot layer, which alone knows what the
+ * Lists the bad blocks that a mirror finds, and connects them with the snapshot layer, which alone knows what the
  * sectors behind the origin hold (core/snapshot/bad-blocks.ts).
  */
 import { ERRNO } from '../../../core/base/errno.ts';
@@ -63,15 +63,24 @@ export function listBadRanges(parts: Parts): Ranges {
 }
 
 /**
- * Writes the superblocks if unreadable blocks hold up the resync, as md does to record its bad blocks. A source with a
- * loose cable fails that write too, so that the mirror reports a failed leg and not lost data.
+ * Distinguishes bad blocks from an outage after a failed resync. Writes the superblocks, as md does to record
+ * its bad blocks. A disk that is still away fails that write, and the mirror then reports a failed leg and not
+ * lost data. Otherwise, the resync tries the blocks again at once.
  */
-export function ruleOutOutage({ mirror }: Parts): void {
-  if (mirror === null || mirror.resync.obstacles.failedRuns === 0 || mirror.limits.readOnly) return;
+export function confirmObstacles({ mirror }: Parts): void {
+  if (mirror?.resync.obstacles.failedRuns !== 1 || mirror.limits.readOnly) return;
   mirror.updateQueue.requestUpdate();
   waitForCommit(mirror, (errno) => {
-    if (errno !== ERRNO.OK) mirror.resync.obstacles.clear();
+    if (errno === ERRNO.OK) mirror.resync.retryNow();
+    else mirror.resync.obstacles.clear();
   });
+}
+
+/** Forgets the blocks that have held up a resync and tries them again, because they may be readable now. */
+export function retryObstacles({ mirror }: Parts): void {
+  if (mirror === null || mirror.resync.obstacles.failedRuns === 0) return;
+  mirror.resync.obstacles.clear();
+  mirror.loop.defer({ complete: () => mirror.resync.retryNow() });
 }
 
 /** Returns the ranges in which a read, a resync or the last scrub has found damage on an active leg. */

@@ -218,6 +218,33 @@ describe('a rebuild from a disk with more damage than the bad block list can tak
       });
     }));
 
+  it('first advises the re-add of the old disk, which has all the data', () =>
+    withHost(async (host) => {
+      const [old, source] = host.disks as [FaultyDisk, FaultyDisk];
+      for (let i = 0; i < 128; i += 1) source.damageSector(MIB + FIRST_BYTE + i * 512);
+      await host.mustRun(`dmio leg fail data ${old.path}`);
+      await host.mustRun(`dmio leg replace data ${old.path} ${(await host.addDisk()).path}`);
+      await host.waitUntil(({ failedResyncs }) => failedResyncs !== undefined);
+      await followAdvice(host);
+      expect(host.transcript.join()).not.toContain('$ dmio zero-bad-blocks');
+      expect(await readAll(host, undefined)).toBe(true);
+    }));
+
+  it('is not confused with an outage that has ended during the rebuild', () =>
+    withHost(async (host) => {
+      const [dead, source] = host.disks as [FaultyDisk, FaultyDisk];
+      await failDisk(host, dead);
+      await host.mustRun('dmio resync data --pause');
+      await host.mustRun(`dmio leg replace data ${dead.path} ${(await host.addDisk()).path}`);
+      source.failReads(400);
+      await host.mustRun('dmio resync data');
+      const { badBlocks } = await host.waitUntil(
+        ({ state, badBlocks }) => state === 'in-sync' || badBlocks.length > 0,
+      );
+      expect(badBlocks).toEqual([]);
+      expect(await readAll(host, undefined)).toBe(true);
+    }));
+
   it('is not confused with a loose cable', () =>
     withHost(async (host) => {
       const [dead, source] = host.disks as [FaultyDisk, FaultyDisk];

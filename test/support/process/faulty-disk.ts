@@ -20,6 +20,7 @@ export class FaultyDisk {
   content: Buffer;
   /** All requests fail once the disk has accepted this many further bytes. */
   private lifetimeBytes = Infinity;
+  private failingReads = 0;
   /** The offsets of the sectors that cannot be read until they are written. */
   private readonly badOffsets = new Set<number>();
   /** What the writes since the last flush have overwritten, oldest first. */
@@ -48,6 +49,11 @@ export class FaultyDisk {
 
   fail(afterBytes = 0): void {
     this.lifetimeBytes = afterBytes;
+  }
+
+  /** Fails the next `count` reads. */
+  failReads(count: number): void {
+    this.failingReads = count;
   }
 
   recover(): void {
@@ -91,6 +97,10 @@ export class FaultyDisk {
   private execute({ header, payload }: ReceivedRequest): Uint8Array | null {
     const { type, offset, lengthBytes } = header;
     if (this.lifetimeBytes <= 0) return null;
+    if (type === COMMAND.READ && this.failingReads > 0) {
+      this.failingReads -= 1;
+      return null;
+    }
     const range = this.content.subarray(offset, offset + lengthBytes);
     const bad = [...this.badOffsets].filter(
       (at) => at + SECTOR_BYTES > offset && at < offset + lengthBytes,
