@@ -184,6 +184,15 @@ describe('a rebuild from a disk with more damage than the bad block list can tak
     await host.waitUntil(({ failedResyncs }) => failedResyncs !== undefined);
   }
 
+  /** Kills and replaces the first disk while the resync is paused. Returns the source disk. */
+  async function startPausedRebuild(host: Host): Promise<FaultyDisk> {
+    const [dead, source] = host.disks as [FaultyDisk, FaultyDisk];
+    await failDisk(host, dead);
+    await host.mustRun('dmio resync data --pause');
+    await host.mustRun(`dmio leg replace data ${dead.path} ${(await host.addDisk()).path}`);
+    return source;
+  }
+
   it.each([
     ['a scratch', '', 160, 512, 160 * 512],
     ['a scratch without checksums', '--checksums off', 160, 512, 160 * 512],
@@ -232,10 +241,7 @@ describe('a rebuild from a disk with more damage than the bad block list can tak
 
   it('is not confused with an outage that has ended during the rebuild', () =>
     withHost(async (host) => {
-      const [dead, source] = host.disks as [FaultyDisk, FaultyDisk];
-      await failDisk(host, dead);
-      await host.mustRun('dmio resync data --pause');
-      await host.mustRun(`dmio leg replace data ${dead.path} ${(await host.addDisk()).path}`);
+      const source = await startPausedRebuild(host);
       source.failReads(400);
       await host.mustRun('dmio resync data');
       const { badBlocks } = await host.waitUntil(
@@ -247,10 +253,7 @@ describe('a rebuild from a disk with more damage than the bad block list can tak
 
   it('is not confused with a loose cable', () =>
     withHost(async (host) => {
-      const [dead, source] = host.disks as [FaultyDisk, FaultyDisk];
-      await failDisk(host, dead);
-      await host.mustRun('dmio resync data --pause');
-      await host.mustRun(`dmio leg replace data ${dead.path} ${(await host.addDisk()).path}`);
+      const source = await startPausedRebuild(host);
       source.fail();
       await host.run('dmio resync data');
       await host.waitUntil(({ state, badBlocks }) => state === 'failed' && badBlocks.length === 0);
