@@ -123,7 +123,7 @@ export class RegionCopy {
     return this.state.phase !== 'idle';
   }
 
-  /** The first sector of each block that the last copy could not read, although it has reached every leg. */
+  /** The first sector of each block that the last copy could not read. Empty if a leg was disconnected. */
   get unreadableBlocks(): readonly number[] {
     return this.sources.sawDisconnect ? [] : this.sources.skippedBlocks;
   }

@@ -63,9 +63,9 @@ export function listBadRanges(parts: Parts): Ranges {
 }
 
 /**
- * Distinguishes bad blocks from an outage after a failed resync. Writes the superblocks, as md does to record
- * its bad blocks. A disk that is still away fails that write, and the mirror then reports a failed leg and not
- * lost data. Otherwise, the resync tries the blocks again at once.
+ * Checks whether a resync has failed because of bad blocks, or because its source disk was disconnected. This writes
+ * the superblocks, as md does to record its bad blocks. If the write fails, the mirror reports a failed leg instead of
+ * lost data. If the write succeeds, the resync reads the blocks again at once.
  */
 export function confirmObstacles({ mirror }: Parts): void {
   if (mirror?.resync.obstacles.failedRuns !== 1 || mirror.limits.readOnly) return;
