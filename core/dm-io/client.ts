@@ -28,7 +28,7 @@ import { sectorsToBytes, SECTOR_SIZE } from '../base/units.ts';
 import { Bio, type BioVec } from '../block/bio.ts';
 import { BufferRef } from '../block/buffer-ref.ts';
 import type { Loop } from '../block/loop.ts';
-import { hasData, isWriteOp, REQ_FLAG, REQ_OP, type ReqOp } from '../block/op.ts';
+import { hasData, isWriteOp, REQ_FLAG, REQ_OP } from '../block/op.ts';
 import type { BlockDevice } from '../block/device.ts';
 import type { IoRegion } from './region.ts';
 import type { DmIoRequest } from './request.ts';
@@ -39,7 +39,7 @@ import type { DmIoRequest } from './request.ts';
 export interface BioObserver {
   nowMs(): number;
   /** Called just before a bio is submitted. Returns the current time in milliseconds. */
-  onSubmit(op: ReqOp): number;
+  onSubmit(): number;
   /**
    * Called once for each bio that was not abandoned, in completion context, before the result is
    * recorded in the request.
@@ -373,7 +373,7 @@ export class DmIoClient {
     bio.bufferRef = request.bufferRef ?? request.ownBufferRef;
     bio.error = 0;
     request.references += 1;
-    if (this.observer !== null) bio.submittedMs = this.observer.onSubmit(bio.op);
+    if (this.observer !== null) bio.submittedMs = this.observer.onSubmit();
     region.device.submit(bio);
   }
 

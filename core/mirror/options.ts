@@ -47,7 +47,7 @@ export interface MirrorOptions extends MirrorSettings {
    */
   readonly hasLostWrites?: boolean;
   /**
-   * If true (the default), reads avoid slow legs, and an overdue read is retried on a faster leg.
+   * If true (the default), reads avoid slow legs, and a stalled read is retried on another leg.
    */
   readonly avoidsSlowLegs?: boolean;
   /**

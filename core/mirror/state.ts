@@ -167,7 +167,7 @@ export interface LegMonitorContext extends MirrorBase, Geometry, RegionAccess, L
     probeRead(leg: Leg, sector: number, done: (errno: number) => void): boolean;
   };
   /** Detects slow legs (legs/slow-legs.ts). `onSubmit` starts its timer when a bio is submitted. */
-  readonly slowLegs: { onSubmit(isRead: boolean): void; stop(): void };
+  readonly slowLegs: { onSubmit(): void; stop(): void };
   readonly pendingFlushErrors: PendingFlushErrors;
   /** Returns true if more than background work may be waiting for a stalled leg. */
   pollWaiters(): boolean;

@@ -13,7 +13,7 @@ import type { Bio } from '../../block/bio.ts';
 import type { BlockDevice } from '../../block/device.ts';
 import { isEnospcWithoutLoss } from '../../block/limits.ts';
 import type { Completion } from '../../block/loop.ts';
-import { REQ_FLAG, REQ_OP, type ReqOp } from '../../block/op.ts';
+import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import type { BioObserver, InFlightBio } from '../../dm-io/client.ts';
 import { LegTimeoutMonitor } from './timeout.ts';
 import { classifySyncOperation } from './sync-latency.ts';
@@ -39,9 +39,9 @@ export class LegIoAccounting implements BioObserver, Completion {
     return this.clock.nowMs();
   }
 
-  onSubmit(op: ReqOp): number {
+  onSubmit(): number {
     if (!this.timeoutMonitor.isArmed) this.timeoutMonitor.arm();
-    this.mirror.slowLegs.onSubmit(op === REQ_OP.READ);
+    this.mirror.slowLegs.onSubmit();
     return this.clock.nowMs();
   }
 

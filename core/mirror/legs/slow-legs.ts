@@ -8,9 +8,10 @@
  * - Avoidance: a leg whose reads are much slower than those of the fastest leg gets `isSlow`,
  *   and the read policy then prefers other legs. Probe reads detect when the leg has recovered. If
  *   all legs are equally slow, none is avoided.
- * - Hedging: a client read that has waited much longer than another leg would need is abandoned,
- *   and the submitter retries it with a new buffer. The old buffer stays reserved until the slow
- *   leg responds (core/block/buffer-ref.ts). Late data is ignored, but a late error is repaired.
+ * - Hedging: a client read that has stalled is abandoned, and the submitter retries it with a new
+ *   buffer. The old buffer stays reserved until the leg responds (core/block/buffer-ref.ts). Late
+ *   data is ignored, but a late error is repaired. A read that is merely slow is left alone, because a
+ *   healthy hard disk reorders its queue, so that some reads always wait many times the average.
  *
  * Writes have to wait for every leg, up to the leg timeout (timeout.ts).
  *
@@ -35,12 +36,7 @@ import {
 import type { LegMonitorContext } from '../state.ts';
 import { isOnThisHost } from './read-policy.ts';
 
-/**
- * The check interval while clients are reading. Writes cannot be redirected, so a longer interval
- * suffices for them.
- */
-const READ_CHECK_INTERVAL_MS = 10;
-const WRITE_CHECK_INTERVAL_MS = 100;
+const CHECK_INTERVAL_MS = 100;
 /** A leg is slow if its latency exceeds that of the fastest leg by SLOW_FACTOR and by a minimum gap. */
 const MIN_READ_GAP_MS = 0.25;
 /**
@@ -48,18 +44,8 @@ const MIN_READ_GAP_MS = 0.25;
  * this gap for reads too, because a few slow reads on a lightly loaded mirror mean little.
  */
 const MIN_REPORTED_GAP_MS = 5;
-/** A read is never hedged before it has waited this long. */
-const HEDGE_DELAY_MS = 20;
-/** A large read also gets the time for its transfer at 32 MB/s, because the averages stem from smaller reads. */
-const HEDGE_SECTORS_PER_MS = 64;
 /** Reads move to another host only above this latency, which a healthy leg can need for a large read. */
 const LOCAL_READ_MS = 100;
-/**
- * The hedge budget is the number of reads that may still be hedged. It grows by one for this many
- * completed reads, up to MAX_HEDGE_BUDGET.
- */
-const READS_PER_HEDGE = 32;
-const MAX_HEDGE_BUDGET = 256;
 /** How often a leg is probed if it receives no client reads. */
 const PROBE_INTERVAL_MS = 1000;
 /** The number of consecutive fast probes after which a leg no longer counts as slow. */
@@ -74,8 +60,6 @@ export class SlowLegMonitor {
   private readonly mirror: LegMonitorContext;
   private readonly isEnabled: boolean;
   private timer: Timer | null = null;
-  /** True if the pending check is too far away to hedge a new read in time. */
-  private isOnLongInterval = false;
   private nowMs = 0;
   /** The slow legs, each with its number of consecutive fast probes. */
   private readonly slowStates = new WeakMap<Leg, { fastProbes: number }>();
@@ -84,9 +68,6 @@ export class SlowLegMonitor {
   /** The sector of a recent client read, which probes read as well. */
   private probeSector = 0;
   private hasReads = false;
-  private hasOverdueRead = false;
-  private lastReadCount = 0;
-  private hedgeBudget = MAX_HEDGE_BUDGET;
 
   constructor(mirror: LegMonitorContext, isEnabled: boolean) {
     this.mirror = mirror;
@@ -94,10 +75,9 @@ export class SlowLegMonitor {
     this.warnings = new SlowLegWarnings(mirror);
   }
 
-  onSubmit(isRead: boolean): void {
-    if (this.timer !== null && !(this.isOnLongInterval && isRead)) return;
-    if (this.isEnabled && this.mirror.legs.length > 1)
-      this.scheduleCheck(isRead ? READ_CHECK_INTERVAL_MS : WRITE_CHECK_INTERVAL_MS);
+  onSubmit(): void {
+    if (this.timer === null && this.isEnabled && this.mirror.legs.length > 1)
+      this.timer = this.mirror.clock.after(CHECK_INTERVAL_MS, this.check);
   }
 
   stop(): void {
@@ -131,21 +111,14 @@ export class SlowLegMonitor {
     return isSlower(getLatencyMs(leg, operation), this.getFastestMs(operation), 0);
   }
 
-  private scheduleCheck(durationMs: number): void {
-    this.timer?.cancel();
-    this.isOnLongInterval = durationMs > READ_CHECK_INTERVAL_MS;
-    this.timer = this.mirror.clock.after(durationMs, this.check);
-  }
-
   private readonly check = (): void => {
     this.timer = null;
     const { ioClient, clock, legs } = this.mirror;
     this.nowMs = clock.nowMs();
     this.hasReads = false;
-    this.hasOverdueRead = false;
     for (const { latency } of legs) latency.clearStalls();
     ioClient.forEachInFlight(this.inspectBio);
-    if (this.hasOverdueRead) this.hedgeOverdueReads();
+    ioClient.abandonMatching(this.tryHedge, ERRNO.ETIMEDOUT);
     this.compareLatencies();
     this.warnings.arm();
     const hasRecentRead = legs.some(
@@ -153,7 +126,7 @@ export class SlowLegMonitor {
     );
     const isReading = this.hasReads || hasRecentRead;
     for (const leg of legs) if (isReading && isReadable(leg)) this.probeIfDue(leg);
-    if (ioClient.biosInFlight > 0) this.onSubmit(isReading);
+    if (ioClient.biosInFlight > 0) this.onSubmit();
   };
 
   private readonly inspectBio = (bio: InFlightBio): void => {
@@ -164,7 +137,6 @@ export class SlowLegMonitor {
     const region = getItem(request.regions, 0);
     const leg = this.mirror.findLegByDevice(region.device);
     if (leg !== null) this.probeSector = region.sector;
-    if (this.nowMs - bio.submittedMs >= HEDGE_DELAY_MS) this.hasOverdueRead = true;
   };
 
   /**
@@ -185,32 +157,16 @@ export class SlowLegMonitor {
     }
   }
 
-  private hedgeOverdueReads(): void {
-    const { ioClient, legs } = this.mirror;
-    const readCount = legs.reduce(
-      (sum, { stats }) => sum + getItem(stats.ops, REQ_OP.READ).latency.total,
-      0,
-    );
-    this.hedgeBudget = Math.min(
-      MAX_HEDGE_BUDGET,
-      this.hedgeBudget + (readCount - this.lastReadCount) / READS_PER_HEDGE,
-    );
-    this.lastReadCount = readCount;
-    ioClient.abandonMatching((bio) => this.tryHedge(bio), ERRNO.ETIMEDOUT);
-  }
-
   /**
-   * Returns true if the bio is a client read that another leg would have completed long ago, and
-   * the budget allows a retry. In that case the method uses up one unit of the budget, marks the
-   * bio's leg as slow and clears that mark on the other leg, so that the retry goes there. The
-   * abandoned read stays counted as in flight on the slow leg.
+   * Returns true if the bio is a client read that has stalled, and that another leg would have completed
+   * long ago. In that case the method marks the bio's leg as slow and clears that mark on the other leg,
+   * so that the retry goes there. The abandoned read stays counted as in flight on the slow leg.
    */
-  private tryHedge({ request, tag, submittedMs }: InFlightBio): boolean {
-    if (request === null || request.op !== REQ_OP.READ || request.bufferRef === null) return false;
+  private readonly tryHedge = ({ request, tag, submittedMs }: InFlightBio): boolean => {
     const waitedMs = this.nowMs - submittedMs;
+    if (waitedMs < STALL_MS || request?.op !== REQ_OP.READ || request.bufferRef === null)
+      return false;
     const region = getItem(request.regions, tag);
-    const delayMs = Math.max(HEDGE_DELAY_MS, region.count / HEDGE_SECTORS_PER_MS);
-    if (waitedMs < delayMs || this.hedgeBudget < 1) return false;
     const leg = this.mirror.findLegByDevice(region.device);
     if (leg?.isActive !== true) return false;
     const sector = region.sector;
@@ -224,17 +180,15 @@ export class SlowLegMonitor {
       (!other.latency.isSlow || other.inFlight === 0) &&
       other.health.pendingFlushErrors === 0 &&
       SLOW_FACTOR * other.latency.readMs < waitedMs &&
-      (waitedMs >= LOCAL_READ_MS || isOnThisHost(other) || !isOnThisHost(leg)) &&
       other.canRead(first, last);
     const better = this.mirror.legs.find(isBetter);
     if (better === undefined) return false;
     better.latency.clearSlow();
-    this.hedgeBudget -= 1;
     leg.latency.markSlow(waitedMs);
     // Count the abandoned read as in flight, so that the leg stays busy until the device responds.
     leg.beginIo();
     return true;
-  }
+  };
 
   private findFastestLeg(operation: SlowOperation): Leg | null {
     let best: Leg | null = null;

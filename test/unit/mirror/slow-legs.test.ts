@@ -1,4 +1,4 @@
-// Tests a mirror with one slow or stalled leg. Reads move to the other leg within milliseconds.
+// Tests a mirror with one slow or stalled leg. Reads move to the other leg after a second.
 // While the mirror avoids a leg, it sends its own probe reads to find out when the leg has recovered.
 // slow-warnings.test.ts tests the warnings.
 //
@@ -50,9 +50,9 @@ it('times out a read on a stalled leg early, and sends later reads to the other 
   read();
   a.stall();
   const pending = read();
-  advanceTime(10);
+  advanceTime(900);
   expect(pending.errno).toBe(-1);
-  advanceTime(20);
+  advanceTime(200);
   // The stalled device may still write to the buffer, so the mirror cannot retry with that buffer.
   // The layer that submitted the read must retry with another one.
   expect(pending.errno).toBe(ERRNO.ETIMEDOUT);
@@ -68,25 +68,14 @@ it('stops treating a leg as slow after it completes several probe reads quickly'
   const { a, read, advanceTime, mirror } = createFixture();
   a.stall();
   read();
-  advanceTime(30);
+  advanceTime(1100);
+  expect(mirror.legs[0]?.latency.isSlow).toBe(true);
   a.release();
   for (let i = 0; i < 300; i += 1) {
     expect(read().errno).toBe(0);
     advanceTime(10);
   }
   expect(mirror.legs.map(({ latency }) => latency.isSlow)).toEqual([false, false]);
-});
-
-it('gives a large read the time for its transfer before hedging it', () => {
-  const { a, read, advanceTime, mirror } = createFixture();
-  read();
-  a.stall();
-  const bytes = new Uint8Array(2 * 2 ** 20);
-  const pending = submitToMirror(mirror, REQ_OP.READ, { issuer: new IoOrigin(), bytes });
-  advanceTime(60);
-  expect(pending.errno).toBe(-1);
-  advanceTime(10);
-  expect(pending.errno).toBe(ERRNO.ETIMEDOUT);
 });
 
 it('counts the failures of a hedged read and of a probe as read errors', () => {
@@ -105,7 +94,7 @@ it('prefers a slow leg to a stalled leg', () => {
   a.stall();
   at(mirror.legs, 1).latency.markSlow();
   const pending = read();
-  advanceTime(30);
+  advanceTime(1100);
   expect(pending.errno).toBe(ERRNO.ETIMEDOUT);
   expect(read().errno).toBe(0);
 });
@@ -115,7 +104,7 @@ it('keeps a read waiting if both legs are stalled', () => {
   a.stall();
   b.stall();
   const requests = [read(), read()];
-  advanceTime(500);
+  advanceTime(3000);
   // The first read was timed out because the other leg was not yet known to be stalled.
   expect(requests.map(({ errno }) => errno)).toEqual([ERRNO.ETIMEDOUT, -1]);
   a.release();
