@@ -886,3 +886,11 @@ class LegMetadataState {
 export function ioErrorReason(operation: LegErrorKind, errno: number): LegReason {
   return { code: 'io-error', operation, errno: errnoName(errno) };
 }
+
+/**
+ * Returns true for a disk without a command to zero a range, such as a SATA SSD, that zeroes by a discard
+ * instead. The range has to be read back, and the former data can still return after a power cut.
+ */
+export function zeroesByDiscard({ device }: Leg): boolean {
+  return device?.limits.slowZeroes === true && device.limits.discardZeroes;
+}

@@ -5,7 +5,7 @@ import { sectorsFloor, sectorsToBytes } from '../../base/units.ts';
 import { isEnospcWithoutLoss } from '../../block/limits.ts';
 import { REQ_FLAG } from '../../block/op.ts';
 import { awaitCallbackNow, type Task } from '../../block/task.ts';
-import type { Leg } from '../legs/leg.ts';
+import { zeroesByDiscard, type Leg } from '../legs/leg.ts';
 import type { ResyncContext } from '../state.ts';
 import { isZero } from '../background/compare-bytes.ts';
 import type { Chunk, CopyIo, DataChunk, WriteFailure } from './copy-io.ts';
@@ -149,7 +149,11 @@ export class CopyTargets {
 
   /** Uses WRITE_ZEROES, so that the legs can keep a hole, or a plain write if a leg rejects that. */
   private *writeZeroes(legs: readonly Leg[], chunk: Chunk): Task<ChunkResult> {
-    const allocation = this.mustAllocate(legs, chunk) ? REQ_FLAG.NOUNMAP : REQ_FLAG.NONE;
+    // The zeros may be a client's. If discarded data returns in their place, only a checksum can notice.
+    const isAtRisk =
+      chunk.source !== null && this.mirror.checksums === null && legs.some(zeroesByDiscard);
+    const allocation =
+      isAtRisk || this.mustAllocate(legs, chunk) ? REQ_FLAG.NOUNMAP : REQ_FLAG.NONE;
     const flags = this.chooseFlags(legs) | allocation;
     const failures = yield* this.io.write(legs, { ...chunk, data: null }, flags);
     if (!failures.some(isUnsupported)) return this.finishWrite(legs, chunk, flags, failures);

@@ -65,11 +65,16 @@ export class ZeroingBatch implements StoredPayload {
 
   /** Flushes the zeros and records them, unless the batch is outdated. Returns 0 or an errno. */
   *commit(): Task<number> {
-    const { mirror } = this;
     if (this.codes.size === 0 || this.isOutdated) return ERRNO.OK;
-    const errno = yield* awaitCallback<number>(mirror.loop, (done) => mirror.flush(done));
+    const errno = yield* this.flush();
     if (errno === ERRNO.OK) this.record();
     return errno;
+  }
+
+  /** Flushes the legs. Returns 0 or an errno. */
+  *flush(): Task<number> {
+    const { mirror } = this;
+    return yield* awaitCallback<number>(mirror.loop, (done) => mirror.flush(done));
   }
 
   /** True if an in-sync leg may lack some of the zeros, so that the work has to start again. */

@@ -14,18 +14,25 @@ import type { ZeroingContext } from '../state.ts';
 
 const BUFFER_SECTORS = sectorsFloor(2 ** 20);
 const MAX_STEP_SECTORS = sectorsFloor(2 ** 30);
-/** A client may have to wait for one step. */
-const FAST_STEP_MS = 50;
+/**
+ * The intended duration of a step with its flush, for which a client may have to wait. Without clients, a disk
+ * with slow flushes gets longer steps, so that it spends most of its time on the zeros.
+ */
+const STEP_MS = { busy: 10, idle: 50, max: 250 };
+const IDLE_STEP_FACTOR = 8;
 
 /** Zeroes one range at a time, without FUA. */
 export class ZeroWriter {
   private readonly mirror: ZeroingContext;
+  private readonly minStep: number;
   private step: number;
+  /** The shortest step so far, as an estimate of the fixed cost of a flush. */
+  private minStepMs = Infinity;
   private zeros: Uint8Array | null = null;
 
   constructor(mirror: ZeroingContext) {
     this.mirror = mirror;
-    this.step = Math.min(BUFFER_SECTORS, mirror.regionSectors);
+    this.step = this.minStep = Math.min(BUFFER_SECTORS, mirror.regionSectors);
   }
 
   /** The length that the next range should have at most, so that zeroing it takes little time. */
@@ -33,17 +40,19 @@ export class ZeroWriter {
     return this.step;
   }
 
+  /** Adapts `stepSectors` to the time in which `sectors` were zeroed and flushed. */
+  adaptStep(sectors: number, elapsedMs: number, areClientsActive: boolean): void {
+    this.minStepMs = Math.min(this.minStepMs, elapsedMs);
+    const idleMs = Math.min(STEP_MS.max, Math.max(STEP_MS.idle, IDLE_STEP_FACTOR * this.minStepMs));
+    const targetMs = areClientsActive ? STEP_MS.busy : idleMs;
+    for (let ms = elapsedMs; ms > 2 * targetMs && this.step > this.minStep; ms /= 2) this.step /= 2;
+    if (elapsedMs < targetMs && sectors >= this.step)
+      this.step = Math.min(this.step * 2, MAX_STEP_SECTORS);
+  }
+
   /** Zeroes the range on the legs, which must be active, and returns 0 or an errno for each. */
   *write(legs: readonly Leg[], range: SectorRange): Task<number[]> {
-    const { clock, regionSectors } = this.mirror;
-    const startMs = clock.nowMs();
-    const errnos = yield* runParallel(legs.map((leg) => this.writeLeg(leg, range)));
-    const elapsedMs = clock.nowMs() - startMs;
-    if (elapsedMs > 2 * FAST_STEP_MS)
-      this.step = Math.max(this.step / 2, Math.min(BUFFER_SECTORS, regionSectors));
-    else if (elapsedMs < FAST_STEP_MS && range.sectors >= this.step)
-      this.step = Math.min(this.step * 2, MAX_STEP_SECTORS);
-    return errnos;
+    return yield* runParallel(legs.map((leg) => this.writeLeg(leg, range)));
   }
 
   /** Writes a client's data to the legs, which must be active, and returns 0 or an errno for each. */

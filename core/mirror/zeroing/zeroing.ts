@@ -14,7 +14,7 @@ import { awaitCallback, startTask, type Task } from '../../block/task.ts';
 import { CLIENT_SHARE } from '../background/throttle.ts';
 import { ThroughputMeter } from '../background/throughput.ts';
 import { UNZEROED } from '../format/bitmap-format.ts';
-import type { Leg } from '../legs/leg.ts';
+import { zeroesByDiscard, type Leg } from '../legs/leg.ts';
 import type { ZeroingContext, ZeroingWaiter } from '../state.ts';
 import { ZeroingBatch } from './batch.ts';
 import { BlankRegions } from './blank-regions.ts';
@@ -190,8 +190,7 @@ export class Zeroing {
       errno = yield* this.serveWaiters(batch, served);
       if (errno !== ERRNO.OK) mirror.markBroken(errno === ERRNO.ENOSPC);
     } else for (const waiter of this.waiters.splice(0)) served.set(waiter, null);
-    // Only disks qualify, because a client's zeros also allocate the space of a file.
-    const isForClients = served.size > 0 && mirror.legs.every(isDisk);
+    const isForClients = served.size > 0 && mirror.legs.every(storesZeros);
     const fresh = isForClients
       ? [...batch.codes.keys()].filter((region) => unzeroed.isWhole(region))
       : [];
@@ -248,8 +247,7 @@ export class Zeroing {
     const { dirtyLog, legs } = this.mirror;
     if (payload === null) return null;
     const { flags, sector, sectors } = payload;
-    // The zeros of a batch may be a hole.
-    if ((flags & REQ_FLAG.NOUNMAP) !== 0 && !legs.every(isDisk)) return null;
+    if ((flags & REQ_FLAG.NOUNMAP) !== 0 && !legs.every(storesZeros)) return null;
     return dirtyLog.unzeroed.countMasked(sector, sectors) === sectors ? payload : null;
   }
 
@@ -280,13 +278,27 @@ export class Zeroing {
       const waitMs = pauseMs > 0 ? pauseMs : throttle.reserve(bytes, CLIENT_SHARE.SCRUB);
       if (waitMs > 0) yield* this.sleep(waitMs);
       else {
-        const errno = yield* batch.add(this.cursor, end);
-        this.cursor = end;
+        const errno = yield* this.zeroStep(batch, end);
         if (errno !== ERRNO.OK) return errno;
       }
       if (clock.nowMs() >= endMs || batch.codes.size >= MAX_BATCH_REGIONS) break;
     }
     return ERRNO.OK;
+  }
+
+  /**
+   * Zeroes from the cursor to `end`, and waits until the disks have done that. Zeros that stayed in a disk's cache
+   * would be written during the pauses that the throttle makes for the clients.
+   */
+  private *zeroStep(batch: ZeroingBatch, end: number): Task<number> {
+    const { clock, throttle } = this.mirror;
+    const startMs = clock.nowMs();
+    const sectors = end - this.cursor;
+    let errno = yield* batch.add(this.cursor, end);
+    this.cursor = end;
+    if (errno === ERRNO.OK) errno = yield* batch.flush();
+    this.writer.adaptStep(sectors, clock.nowMs() - startMs, throttle.areClientsActive);
+    return errno;
   }
 
   private beginBackgroundWork(): void {
@@ -357,8 +369,12 @@ export class Zeroing {
   }
 }
 
-function isDisk({ device }: Leg): boolean {
-  return device?.limits.isDisk === true;
+/**
+ * Returns true if the zeros of a batch are as good as those that a client writes. In a file they may be a hole,
+ * which has no space, and on a SATA SSD they are discarded space, whose former data can return.
+ */
+function storesZeros(leg: Leg): boolean {
+  return leg.device?.limits.isDisk === true && !zeroesByDiscard(leg);
 }
 
 function compareStarts(a: ZeroingWaiter, b: ZeroingWaiter): number {
