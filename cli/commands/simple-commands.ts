@@ -75,8 +75,8 @@ export const addStats = defineSimpleCommand('stats', {
   summary: 'show I/O counters and latencies',
   description: reflow(`
     Show request counts, bytes, errors and latency percentiles for each device and each of its legs, by
-    operation, since the device was started. Use this command to compare the legs of a mirror. For
-    current rates, use "dmio top".
+    operation, since the device was started, and the hit rate of the checksum cache. Use this command to
+    compare the legs of a mirror. For current rates, use "dmio top".
   `),
   examples: ['dmio stats data', 'dmio --json stats'],
   name: '[NAME]',

@@ -39,7 +39,14 @@ function formatDeviceTable({ name, io, ...counts }: DeviceCounts): string[] {
   const rows = [STATS_HEADER, ...formatOpRows('clients', io)];
   for (const { index, io: legIo } of legs) rows.push(...formatOpRows(`leg ${index}`, legIo));
   const paths = legs.map(({ index, leg }) => `  leg ${index}: ${leg}`);
-  return [name, ...formatColumns(rows, '  '), ...paths];
+  return [name, ...formatColumns(rows, '  '), ...paths, ...formatHitRate(counts.checksumCache)];
+}
+
+function formatHitRate(counts: DeviceCounts['checksumCache']): string[] {
+  const reads = counts === undefined ? 0 : counts.hits + counts.misses;
+  if (counts === undefined || reads === 0) return [];
+  const percent = Math.floor((1000 * counts.hits) / reads) / 10;
+  return [`  checksum cache: ${percent}% hits in ${reads} verified reads`];
 }
 
 function formatOpRows(label: string, io: IoCounts): string[][] {

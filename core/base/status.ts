@@ -205,3 +205,9 @@ export interface OpCounts {
 export type IoCounts = Readonly<
   Record<'read' | 'write' | 'flush' | 'discard' | 'zeroes', OpCounts>
 >;
+
+/** Counts the verified reads of clients by whether their checksums were in memory. */
+export interface CacheCounts {
+  hits: number;
+  misses: number;
+}

@@ -8,6 +8,7 @@ import type { CorruptRanges, LegReason, MirrorReason, ScrubFailure } from '../ba
 import type { SnapshotFailure } from '../base/snapshots.ts';
 import type {
   BitmapStatus,
+  CacheCounts,
   IoCounts,
   LegErrors,
   LegState,
@@ -540,6 +541,8 @@ export interface DeviceCounts {
   readonly name: string;
   /** The requests from clients. */
   readonly io: IoCounts;
+  /** Absent for a device without checksums. */
+  readonly checksumCache?: CacheCounts;
   /** The requests sent to each leg, including resync and scrub I/O. */
   readonly legs: readonly { readonly index: number; readonly leg: string; readonly io: IoCounts }[];
 }

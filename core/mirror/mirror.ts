@@ -50,9 +50,11 @@ import { SlowLegMonitor } from './legs/slow-legs.ts';
 import { CHECKSUM_BLOCK_SECTORS } from './checksums/block-checksum.ts';
 import { Checksums, type ChecksumTrust } from './checksums/checksums.ts';
 import { isBlockAligned, AlignedReader } from './checksums/aligned-read.ts';
+import { chooseUnitCacheBytes, createUnitCacheMemory } from './checksums/unit-cache.ts';
 import { MirrorWrite } from './io/write.ts';
 import type { StateUnwritable, TakenOver } from '../base/reasons.ts';
 import type { MirrorEventData } from '../base/events.ts';
+import type { CacheCounts } from '../base/status.ts';
 import { Zeroing } from './zeroing/zeroing.ts';
 import { countUnwritten } from './background/zero-map.ts';
 
@@ -63,6 +65,8 @@ import { countUnwritten } from './background/zero-map.ts';
  */
 const MAX_IN_FLIGHT = 4096;
 const PREALLOCATED_BIOS = 64;
+/** The size of the checksum cache of a mirror that is given none. */
+const DEFAULT_CACHE_BYTES = chooseUnitCacheBytes(2 ** 34);
 /** How long the status reports `no-space` after a write failed with ENOSPC. */
 const NO_SPACE_REPORT_MS = 600_000;
 
@@ -141,6 +145,8 @@ export class MirrorDevice {
   /** The write-intent bitmap, which is persistent unless the mirror is read-only. */
   readonly dirtyLog: DirtyLog;
   checksums: Checksums | null;
+  /** Outlives `checksums`, which a resize replaces. */
+  readonly checksumCacheCounts: CacheCounts = { hits: 0, misses: 0 };
 
   // Background work.
 
@@ -405,12 +411,15 @@ export class MirrorDevice {
   pollWaiters(): boolean {
     return (
       this.reads.pollStalled() ||
-      this.writes.inUse > 0 ||
-      this.flushes.hasClientFlush ||
+      this.areClientsWriting ||
       this.updateQueue.blocksWrites ||
       this.heartbeat.commandProbes > 0 ||
       this.lifecycle.isInTransition
     );
+  }
+
+  get areClientsWriting(): boolean {
+    return this.writes.inUse > 0 || this.flushes.hasClientFlush;
   }
 
   // Geometry.
@@ -664,7 +673,9 @@ export class MirrorDevice {
       for (const leg of this.legs) leg.invalidateChecksums();
       return null;
     }
-    return new Checksums(this, { ...trust, ...this.options.checksumLimits });
+    const { checksumCache = createUnitCacheMemory(DEFAULT_CACHE_BYTES), checksumLimits } =
+      this.options;
+    return new Checksums(this, { ...trust, ...checksumLimits, cacheMemory: checksumCache });
   }
 
   // Health and events.

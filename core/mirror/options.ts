@@ -8,6 +8,7 @@ import type { Loop } from '../block/loop.ts';
 import type { MirrorLegOptions } from './legs/leg.ts';
 import type { SuperblockStore } from './superblock/store.ts';
 import type { DirtyLogOptions } from './bitmap/store.ts';
+import type { UnitCacheMemory } from './checksums/unit-cache.ts';
 import type { MirrorSettings } from './settings.ts';
 import type { SectorRange } from './format/layout.ts';
 import type { ScrubCheckpoint } from './scrub/scrub-report.ts';
@@ -64,6 +65,11 @@ export interface MirrorOptions extends MirrorSettings {
   readonly checksumCoveredSectors?: number;
   /** The superblock's bad block list. The default is an empty list. */
   readonly badBlocks?: readonly SectorRange[] | undefined;
+  /**
+   * The checksum cache, which the mirror shares with others. By default, it gets one of its own, as large as on a
+   * host with 16 GiB.
+   */
+  readonly checksumCache?: UnitCacheMemory;
   /** Overrides the delay of the checksum writeback and the size of its table, for tests. */
   readonly checksumLimits?: {
     readonly writebackDelayMs?: number | undefined;

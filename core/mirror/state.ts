@@ -32,6 +32,7 @@ import type { ResyncThrottle } from './background/throttle.ts';
 import type { TransferPlan } from './background/transfer-plan.ts';
 import type { LegReason, TakenOver } from '../base/reasons.ts';
 import type { MirrorEventData } from '../base/events.ts';
+import type { CacheCounts } from '../base/status.ts';
 import type { SectorRange } from './format/layout.ts';
 import type { MirrorSettings } from './settings.ts';
 
@@ -260,6 +261,14 @@ export interface SuperblockContext extends MirrorBase, Geometry, Metadata {
 
 export type ChecksumContext = RepairContext;
 
+/** For the owner of the checksums (checksums/checksums.ts) and its writeback. */
+export interface ChecksumOwnerContext extends ChecksumContext {
+  readonly checksumCacheCounts: CacheCounts;
+  /** True while a client's write or flush is in progress. */
+  readonly areClientsWriting: boolean;
+  readonly dirtyLog: DirtyLogOps & { readonly areaPolicy: { readonly isOverLimit: boolean } };
+}
+
 // The operations of the components.
 
 /** legs/transitions.ts documents these methods. */
@@ -459,7 +468,7 @@ interface ChecksumOps {
    * waiter when the writeback has made space.
    */
   waitForSpace(waiter: ChecksumSpaceWaiter): boolean;
-  onWrite(bio: Bio): void;
+  onWrite(bio: Bio, range: SectorRange): void;
   createPartialBlocks(waiter: ChecksumWaiter): PartialBlocks;
   createSettlement(): Settlement;
   countCorruptBlocks(
@@ -494,6 +503,11 @@ interface ChecksumOps {
    * checksum, or CHECKSUMS_NOT_LOADED if `load` has to be called first.
    */
   countEmptySectors(sector: number, sectors: number): number;
+  /**
+   * Narrows a loaded range by the blocks at both ends that are known to hold zeros. Its length becomes 0 if all
+   * blocks do.
+   */
+  skipKnownZeros(range: { firstSector: number; sectors: number }): void;
   readonly firstCorruptSector: number;
   /** Attributes the corrupt blocks that the last `countCorruptBlocks` call found to this leg. */
   recordCorruptBlocks(leg: Leg): void;
@@ -526,6 +540,8 @@ interface ChecksumOps {
    * checksums with `arbiter.start(legs)`.
    */
   learn(arbiter: Arbiter, legs: ComparedLegs): void;
+  /** Returns true if some checksums of the region exist only in memory. */
+  hasUnwritten(region: number): boolean;
   /**
    * Returns true if the legs may not durably hold the current checksums of the region, which must
    * therefore stay dirty. A flush alone may not change the result.

@@ -22,6 +22,7 @@ import {
   start,
   dmio,
   ok,
+  expectPattern,
   expectRefused,
   waitForSync,
   status,
@@ -194,6 +195,16 @@ describe('resync', () => {
 });
 
 describe('counters and events', () => {
+  it('report the hit rate of the checksum cache', async () => {
+    await start();
+    await ok('create data --size 16M --mirror a b --read-policy prefer=0');
+    await write(7, 0, 8);
+    for (let i = 0; i < 4; i += 1) await expectPattern(7, 0, 1);
+    const { devices } = JSON.parse(await ok('--json stats data')) as StatsReport;
+    expect(devices[0]?.checksumCache).toEqual({ hits: 3, misses: 1 });
+    expect(await ok('stats')).toContain('checksum cache: 75% hits in 4 verified reads');
+  });
+
   it('report the I/O of clients and legs, and the history of the device', async () => {
     await startMirror('a b');
     await ok('leg fail data b');

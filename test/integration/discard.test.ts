@@ -145,13 +145,25 @@ function expectZerosOnlyIn(disks: readonly Disk[], start: number, end: number, o
 }
 
 describeOnEachEngine((engine) => {
-  it.each(['discard', 'write -z -u -f'])('frees space on two SSDs for %s', async (command) => {
+  it('frees space on two SSDs, and does not discard it again', async () => {
     const disks = [createSsd('a'), createSsd('b')];
     await createMirror(engine, disks);
-    expectIo(`write -P 7 0 ${DATA_BYTES}`, `${command} 1536 10M`);
+    expectIo(`write -P 7 0 ${DATA_BYTES}`, 'discard 1536 10M');
     for (const disk of disks) expect(getAllocatedBytes(disk)).toBeLessThan(DISK_BYTES - 9 * MIB);
     expectZerosOnlyIn(disks, 1536, 1536 + 10 * MIB);
     expect(listMissingDiscards()).toEqual([undefined, undefined]);
+    const discardedSectors = disks.map(readDiscardedSectors);
+    expectIo('discard 1M 8M');
+    expect(disks.map(readDiscardedSectors)).toEqual(discardedSectors);
+  });
+
+  it("writes a client's zeros instead of discarding their range", async () => {
+    const disks = [createSsd('a'), createSsd('b')];
+    await createMirror(engine, disks);
+    const discardedSectors = disks.map(readDiscardedSectors);
+    expectIo(`write -P 7 0 ${DATA_BYTES}`, 'write -z -u -f 1536 10M');
+    expectZerosOnlyIn(disks, 1536, 1536 + 10 * MIB);
+    expect(disks.map(readDiscardedSectors)).toEqual(discardedSectors);
   });
 
   it('sends no discards to an SSD beside a hard disk, and says so', async () => {

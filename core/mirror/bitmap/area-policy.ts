@@ -119,7 +119,8 @@ export class AreaPolicy {
     return checksums !== null && legs.length > 1 && inSyncCount === 1;
   }
 
-  private get isOverLimit(): boolean {
+  /** True if more regions are dirty than `maxDirty` allows. */
+  get isOverLimit(): boolean {
     return this.dirtyState.dirtyCount > this.maxDirtyRegions;
   }
 

@@ -254,6 +254,7 @@ export class BitmapCleaner implements IdleTask {
     const state = this.dirtyLog.dirtyState.states[region];
     if (state !== DIRTY_STATE.DIRTY && state !== DIRTY_STATE.SET_PENDING) return false;
     if (mirror.regionStates.hasLostWritesIn(region)) return false;
+    if (mirror.checksums?.hasUnwritten(region) === true) return false;
     return (
       !mirror.pendingWrites.hasWrites(region) && !mirror.regionStates.inconsistent.test(region)
     );

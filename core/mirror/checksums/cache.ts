@@ -23,8 +23,9 @@ import type { ChecksumCoverage } from './coverage.ts';
 import { CHECKSUMS_PER_UNIT, type ChecksumTable } from './table.ts';
 import { ChecksumPrefetcher } from './prefetch.ts';
 import { MAX_READ_UNITS, UnitReader } from './read-ahead.ts';
+import type { UnitCacheMemory } from './unit-cache.ts';
 
-/** The cache holds at most 16 MiB of distinct units, which cover 16 GiB of data. */
+/** At most 16 MiB of distinct units are kept, which cover 16 GiB of data. Most client reads do not need them. */
 const MAX_CACHED_UNITS = 4096;
 
 /**
@@ -74,7 +75,7 @@ export class ChecksumCache {
   /** The cached units, in the order of loading. The oldest is evicted first. */
   private readonly units = new Map<number, CachedUnit>();
   /**
-   * The MARK of each block, by unit. Marks outlive `evict`, because writes to neighboring blocks could
+   * The MARK of each block, by unit. Marks outlive `update`, because writes to neighboring blocks could
    * otherwise restart a long cross-check forever.
    */
   private readonly marks = new Map<number, Uint8Array>();
@@ -88,6 +89,7 @@ export class ChecksumCache {
     mirror: ChecksumContext,
     table: ChecksumTable,
     coverage: ChecksumCoverage,
+    memory: UnitCacheMemory,
     startCrossCheck: StartCrossCheck,
   ) {
     this.startCrossCheck = startCrossCheck;
@@ -95,7 +97,7 @@ export class ChecksumCache {
     this.table = table;
     this.coverage = coverage;
     this.reader = new UnitReader(mirror);
-    this.prefetcher = new ChecksumPrefetcher(mirror, this.reader);
+    this.prefetcher = new ChecksumPrefetcher(mirror, this.reader, memory);
   }
 
   /**
@@ -187,6 +189,13 @@ export class ChecksumCache {
     );
   }
 
+  /** Returns true if the block, which must be loaded, holds zeros unless it is corrupt. */
+  isKnownZeros(block: number): boolean {
+    if (this.isBad(block)) return false;
+    if (this.expectsZeros(block)) return true;
+    return this.isUnambiguous(block) && this.matches(block, CHECKSUM.ZEROS);
+  }
+
   /** Notes that some leg holds data in the block, which needs a cross-check if `expectsZeros`. */
   doubt(block: number): void {
     if (this.getMark(block) === MARK.NONE) this.setMark(block, MARK.DOUBTED);
@@ -233,8 +242,7 @@ export class ChecksumCache {
 
   /**
    * Returns true if data with this checksum, which `source` has returned, is acceptable according to
-   * the table or the copies in memory. Until the block is loaded, a missing checksum is no evidence,
-   * because a disk may have lost it along with the data.
+   * the table or the copies in memory.
    */
   confirms(block: number, checksum: number, source: Leg): boolean {
     if (this.isCached(block)) {
@@ -253,15 +261,18 @@ export class ChecksumCache {
 
   /**
    * Returns true if a leg other than `source` stores the checksum. The source's own copy counts only if
-   * no copy in memory contradicts it, and no other leg is about to answer.
+   * no copy in memory contradicts it, and no other leg is about to answer. Zeros are also confirmed if
+   * another leg has no checksum for them. That the source has none proves nothing, because a disk may have lost
+   * the checksum along with the data.
    */
   private isWitnessed(block: number, checksum: number, source: Leg): boolean {
     const { prefetcher } = this;
     const unit = blockToUnit(block);
-    const prefetched = prefetcher.get(block) ?? CHECKSUM.UNKNOWN;
+    const prefetched = prefetcher.get(block);
     let isStored = prefetched === checksum;
-    if (isStored && !prefetcher.isOnlyFrom(source, unit)) return true;
-    let isContradicted = !isStored && prefetched !== CHECKSUM.UNKNOWN;
+    const isUnwritten = prefetched === CHECKSUM.UNKNOWN && checksum === CHECKSUM.ZEROS;
+    if ((isStored || isUnwritten) && prefetcher.isFromOtherLeg(source, unit)) return true;
+    let isContradicted = !isStored && prefetched !== null && prefetched !== CHECKSUM.UNKNOWN;
     const load = this.loads.get(unit);
     if (load !== undefined) {
       for (const { leg, checksums } of load.copies) {
@@ -338,13 +349,16 @@ export class ChecksumCache {
     done();
   }
 
-  /** Drops a unit that the writeback has stored. The table must still hold the changed checksums. */
-  evict(unit: number): void {
+  /** Applies the changes of a unit that the writeback has stored. The table must still hold them. */
+  update(unit: number): void {
     this.marks.get(unit)?.forEach((_, i, marks) => {
       if (this.table.get(unit * CHECKSUMS_PER_UNIT + i) !== null) marks[i] = MARK.NONE;
     });
-    this.units.delete(unit);
-    this.prefetcher.evict(unit);
+    const cached = this.units.get(unit);
+    // The writeback may have ended a dispute or replaced an unreadable copy, which only the legs can show.
+    if (cached?.versions.length !== 1 || cached.hadError) this.units.delete(unit);
+    else this.table.mergeInto(unit, getItem(cached.versions, 0), 0);
+    this.prefetcher.update(unit, this.table);
     this.dropLoad(unit);
   }
 

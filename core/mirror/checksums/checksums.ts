@@ -22,7 +22,7 @@ import type { SectorRange } from '../format/layout.ts';
 import type { Leg } from '../legs/leg.ts';
 import type {
   Arbiter,
-  ChecksumContext,
+  ChecksumOwnerContext,
   ChecksumSpaceWaiter,
   ChecksumWaiter,
   ComparedLegs,
@@ -42,6 +42,7 @@ import { PartialWrite } from './partial-write.ts';
 import { ChecksumScanner } from './scanner.ts';
 import { RegionSettlement, type ChecksumState } from './settlement.ts';
 import { ChecksumTable } from './table.ts';
+import type { UnitCacheMemory } from './unit-cache.ts';
 import { ChecksumWriteback } from './writeback.ts';
 
 const DEFAULT_WRITEBACK_DELAY_MS = 1000;
@@ -54,6 +55,7 @@ export interface ChecksumTrust {
 }
 
 interface ChecksumOptions extends ChecksumTrust {
+  readonly cacheMemory: UnitCacheMemory;
   readonly writebackDelayMs?: number | undefined;
   readonly maxTableEntries?: number | undefined;
 }
@@ -63,7 +65,7 @@ interface ChecksumOptions extends ChecksumTrust {
  * the methods that have no docstring here.
  */
 export class Checksums {
-  private readonly mirror: ChecksumContext;
+  private readonly mirror: ChecksumOwnerContext;
   private readonly table: ChecksumTable;
   private readonly cache: ChecksumCache;
   private readonly coverage: ChecksumCoverage;
@@ -76,7 +78,7 @@ export class Checksums {
    */
   private readonly corruptSectors: number[] = [];
 
-  constructor(mirror: ChecksumContext, options: ChecksumOptions) {
+  constructor(mirror: ChecksumOwnerContext, options: ChecksumOptions) {
     const { dirtyRegions, writebackDelayMs = DEFAULT_WRITEBACK_DELAY_MS } = options;
     const sectors = Math.ceil(mirror.sectors / DATA_PER_CHECKSUM_SECTOR);
     const hasValidLeg = mirror.legs.some(({ hasChecksums }) => hasChecksums);
@@ -84,12 +86,16 @@ export class Checksums {
     this.mirror = mirror;
     this.table = new ChecksumTable(sectors, options.maxTableEntries);
     this.coverage = new ChecksumCoverage(mirror, dirtyRegions, coveredSectors);
-    this.cache = new ChecksumCache(mirror, this.table, this.coverage, (first, last, done) =>
-      crossCheck.start(first, last, done),
+    this.cache = new ChecksumCache(
+      mirror,
+      this.table,
+      this.coverage,
+      options.cacheMemory,
+      (first, last, done) => crossCheck.start(first, last, done),
     );
     this.state = { mirror, table: this.table, cache: this.cache, coverage: this.coverage };
     const crossCheck = new CrossCheck(this.state, () => this.writeback.scheduleIfNeeded());
-    this.writeback = new ChecksumWriteback(this.state, writebackDelayMs);
+    this.writeback = new ChecksumWriteback(mirror, this.state, writebackDelayMs);
     this.scanner = new ChecksumScanner(this.state, this.writeback);
   }
 
@@ -159,11 +165,12 @@ export class Checksums {
    * Updates the checksums of the whole blocks of a write, WRITE_ZEROES or DISCARD that has just
    * been submitted. The mirror passes a DISCARD on only if all legs read zeros afterward. The
    * request's range lock keeps readers from using the new checksums before the data is written.
+   * The range is the part of the bio that has gone to the legs.
    */
-  onWrite(bio: Bio): void {
+  onWrite(bio: Bio, { firstSector, sectors }: SectorRange): void {
     const { table, payload } = this;
-    const first = Math.ceil(bio.sector / CHECKSUM_BLOCK_SECTORS);
-    const end = Math.floor((bio.sector + bio.sectors) / CHECKSUM_BLOCK_SECTORS);
+    const first = Math.ceil(firstSector / CHECKSUM_BLOCK_SECTORS);
+    const end = Math.floor((firstSector + sectors) / CHECKSUM_BLOCK_SECTORS);
     if (bio.op === REQ_OP.WRITE) {
       payload.begin(bio.vecs);
       for (let block = first; block < end; block += 1) {
@@ -172,7 +179,7 @@ export class Checksums {
       }
     } else if ((bio.flags & REQ_FLAG.NOUNMAP) === 0) table.putHole(first, end);
     else for (let block = first; block < end; block += 1) table.put(block, CHECKSUM.ZEROS);
-    this.writeback.schedule();
+    this.writeback.onClientWrite();
   }
 
   createPartialBlocks(waiter: ChecksumWaiter): PartialWrite {
@@ -232,8 +239,12 @@ export class Checksums {
   prefetch(leg: Leg, sector: number, sectors: number): void {
     const first = Math.floor(sector / CHECKSUM_BLOCK_SECTORS);
     const last = Math.floor((sector + sectors - 1) / CHECKSUM_BLOCK_SECTORS);
-    if (!this.cache.isLoaded(first, last))
-      this.cache.prefetcher.fetch(leg, blockToUnit(first), blockToUnit(last));
+    const { cache, mirror } = this;
+    const isHit =
+      cache.isLoaded(first, last) ||
+      cache.prefetcher.fetch(leg, blockToUnit(first), blockToUnit(last));
+    if (isHit) mirror.checksumCacheCounts.hits += 1;
+    else mirror.checksumCacheCounts.misses += 1;
   }
 
   waitForPrefetch(leg: Leg, sector: number, sectors: number, waiter: ChecksumWaiter): boolean {
@@ -285,6 +296,17 @@ export class Checksums {
         return Math.max(0, block * CHECKSUM_BLOCK_SECTORS - sector);
     }
     return sectors;
+  }
+
+  skipKnownZeros(range: { firstSector: number; sectors: number }): void {
+    const endSector = range.firstSector + range.sectors;
+    let first = Math.floor(range.firstSector / CHECKSUM_BLOCK_SECTORS);
+    let end = Math.ceil(endSector / CHECKSUM_BLOCK_SECTORS);
+    while (first < end && this.cache.isKnownZeros(first)) first += 1;
+    while (first < end && this.cache.isKnownZeros(end - 1)) end -= 1;
+    range.firstSector = Math.max(range.firstSector, first * CHECKSUM_BLOCK_SECTORS);
+    range.sectors =
+      first === end ? 0 : Math.min(endSector, end * CHECKSUM_BLOCK_SECTORS) - range.firstSector;
   }
 
   get firstCorruptSector(): number {
@@ -383,6 +405,11 @@ export class Checksums {
     this.writeback.repairSoon(leg, range);
   }
 
+  hasUnwritten(region: number): boolean {
+    const first = this.getFirstChecksumSector(region);
+    return this.table.isPending(first, this.getLastChecksumSector(region));
+  }
+
   hasUnsaved(region: number): boolean {
     const first = this.getFirstChecksumSector(region);
     return (
@@ -402,8 +429,7 @@ export class Checksums {
     outdated.addAll(mirror.regionStates.inconsistent);
     mirror.pendingWrites.addRegionsTo(outdated);
     for (let region = 0; !table.isEmpty && region < mirror.regions; region += 1) {
-      if (table.isPending(this.getFirstChecksumSector(region), this.getLastChecksumSector(region)))
-        outdated.setRange(region, region);
+      if (this.hasUnwritten(region)) outdated.setRange(region, region);
     }
     return outdated;
   }

@@ -5,9 +5,9 @@
  * dropped a write may have dropped its checksum too. The source is its own witness only if every other
  * leg would delay the read.
  *
- * A client read thus normally costs at most one extra request. It uses `ChecksumCache`, which reads
- * every leg, only if the data is not confirmed, or if the request is overdue because the witness has stalled.
- * An overdue request stays in flight and keeps its buffer.
+ * A client read thus costs no extra request if its checksums are in the `UnitCache`, and otherwise normally
+ * one. It uses `ChecksumCache`, which reads every leg, only if the data is not confirmed, or if the request
+ * is overdue because the witness has stalled. An overdue request stays in flight and keeps its buffer.
  *
  * The parameters `first` and `last` are unit numbers (table.ts), both inclusive.
  */
@@ -22,23 +22,21 @@ import { STALL_MS } from '../legs/slow-legs.ts';
 import type { ChecksumContext, ChecksumWaiter } from '../state.ts';
 import { areEqual } from './block-checksum.ts';
 import type { UnitReader } from './read-ahead.ts';
-import { CHECKSUMS_PER_UNIT } from './table.ts';
+import type { ChecksumTable } from './table.ts';
+import { UnitCache, type UnitCacheMemory } from './unit-cache.ts';
 
-/** At most 16 MiB of units are kept, which cover 16 GiB of data. */
-const MAX_UNITS = 4096;
+/**
+ * While the cache has space, a miss reads an aligned group of this many units. That costs a hard disk only 0.3 ms
+ * more, and warms the cache for a database of 100 GiB with 1,600 requests instead of 25,600.
+ */
+const GROUP_UNITS = 16;
+/** The source of a cached unit is the slot of the leg that supplied it, or this if two legs have supplied the same. */
+const TWO_LEGS = -1;
 /** A healthy hard disk under load can lag this much behind its twin. */
 const MAX_LAG_MS = 100;
 /** The mean read latency below which a leg is like an SSD, and above which it is like a hard disk. */
 const SSD_READ_US = 1000;
 const HARD_DISK_READ_US = 5000;
-/** The minimum time for which a read that has its data waits for the witness. */
-const MIN_WAIT_MS = 200;
-
-interface PrefetchedUnit {
-  readonly checksums: Int32Array;
-  /** The leg that supplied the checksums, or null if two legs have supplied the same. */
-  leg: Leg | null;
-}
 
 /** One read of adjacent units from one leg. */
 interface Fetch {
@@ -54,27 +52,27 @@ interface Fetch {
 /** Holds one leg's copy of the units that clients have read recently. */
 export class ChecksumPrefetcher {
   private readonly mirror: ChecksumContext;
-  /** The units in the order of loading. The oldest is evicted first. */
-  private readonly units = new Map<number, PrefetchedUnit>();
+  private readonly units: UnitCache;
   /** The number of overdue reads in flight, by slot. */
   private readonly overdueCounts = new Array<number>(MAX_LEGS).fill(0);
   /** The reads in flight, by `toKey`. */
   private readonly fetches = new Map<number, Fetch>();
   private readonly reader: UnitReader;
 
-  constructor(mirror: ChecksumContext, reader: UnitReader) {
+  constructor(mirror: ChecksumContext, reader: UnitReader, memory: UnitCacheMemory) {
     this.mirror = mirror;
+    this.units = new UnitCache(memory, mirror.clock);
     this.reader = reader;
   }
 
   /** Returns the block's checksum, which may be CHECKSUM.UNKNOWN, or null if its unit is absent. */
   get(block: number): number | null {
-    const unit = this.units.get(Math.floor(block / CHECKSUMS_PER_UNIT));
-    return unit === undefined ? null : getItem(unit.checksums, block % CHECKSUMS_PER_UNIT);
+    return this.units.get(block);
   }
 
-  isOnlyFrom(leg: Leg, unit: number): boolean {
-    return this.units.get(unit)?.leg === leg;
+  /** Returns true if the unit is present, and a leg other than `leg` has supplied it. */
+  isFromOtherLeg(leg: Leg, unit: number): boolean {
+    return (this.units.getSource(unit) ?? leg.slot) !== leg.slot;
   }
 
   /**
@@ -104,22 +102,42 @@ export class ChecksumPrefetcher {
     return !latency.isSlow || !isFarSlower(leg, source);
   }
 
-  /** Reads the units that data from `source` needs and that are not on their way, with one request. */
-  fetch(source: Leg, first: number, last: number): void {
+  /**
+   * Reads the units that data from `source` needs and that are not on their way, with one request.
+   * Returns true if all of them are present already.
+   */
+  fetch(source: Leg, first: number, last: number): boolean {
     const witness = this.chooseWitness(source);
-    let from = first;
-    let to = last;
-    while (from <= to && this.isRequested(source, witness, from)) from += 1;
-    while (from <= to && this.isRequested(source, witness, to)) to -= 1;
-    if (from <= to && witness.hasChecksums)
-      this.read(witness, from, this.chooseLastUnit(source, witness, from, to));
+    let isHit = true;
+    for (let unit = first; unit <= last; unit += 1) {
+      this.units.touch(unit);
+      isHit &&= this.isPresent(source, witness, unit);
+    }
+    if (!isHit && witness.hasChecksums) this.readMissing(source, witness, first, last);
+    return isHit;
   }
 
-  /** Separate from `fetch`, where the closure would make every call allocate a context. */
-  private chooseLastUnit(source: Leg, witness: Leg, first: number, last: number): number {
-    return this.reader.chooseLastUnit(first, last, (unit) =>
-      unit < first && this.units.has(unit) ? true : this.isRequested(source, witness, unit),
+  /** Separate from `fetch`, where the closures would make every call allocate a context. */
+  private readMissing(source: Leg, witness: Leg, first: number, last: number): void {
+    const { reader, units } = this;
+    const isRequested = (unit: number): boolean =>
+      this.isPresent(source, witness, unit) || this.fetches.has(toKey(unit, witness.slot));
+    let from = first;
+    let to = last;
+    while (from <= to && isRequested(from)) from += 1;
+    while (from <= to && isRequested(to)) to -= 1;
+    if (from > to) return;
+    const isCached = (unit: number): boolean => units.getSource(unit) !== null;
+    to = reader.chooseLastUnit(
+      from,
+      to,
+      (unit) => (unit < from && isCached(unit)) || isRequested(unit),
     );
+    const isWorthReading = (unit: number): boolean =>
+      unit < reader.totalUnits && !isRequested(unit) && (isCached(unit) || units.hasSpaceFor(unit));
+    while (from % GROUP_UNITS > 0 && isWorthReading(from - 1)) from -= 1;
+    while ((to + 1) % GROUP_UNITS > 0 && isWorthReading(to + 1)) to += 1;
+    this.read(witness, from, to);
   }
 
   /**
@@ -138,13 +156,8 @@ export class ChecksumPrefetcher {
     return false;
   }
 
-  /**
-   * The hedge delay would be too short here. A healthy hard disk needs that long to seek to its checksums,
-   * and each overdue request costs another seek on every leg.
-   */
   private startTimer(fetch: Fetch): Timer {
-    const waitMs = Math.min(STALL_MS, MIN_WAIT_MS + SLOW_FACTOR * fetch.leg.latency.readMs);
-    return this.mirror.clock.after(waitMs, () => {
+    return this.mirror.clock.after(STALL_MS, () => {
       this.countOverdue(fetch.leg, 1);
       fetch.isOverdue = true;
       this.mirror.loop.defer({ complete: () => notifyWaiters(fetch) });
@@ -155,9 +168,12 @@ export class ChecksumPrefetcher {
     this.overdueCounts[slot] = getItem(this.overdueCounts, slot) + change;
   }
 
-  /** Drops a unit whose content on the legs has changed. */
-  evict(unit: number): void {
-    this.units.delete(unit);
+  /** Applies the changes of a unit that the writeback has stored. The table must still hold them. */
+  update(unit: number, table: ChecksumTable): void {
+    this.units.update(unit, (checksums, source) => {
+      table.mergeInto(unit, checksums, 0);
+      return source;
+    });
     for (const { slot } of this.mirror.legs)
       this.fetches.get(toKey(unit, slot))?.outdated.push(unit);
   }
@@ -168,12 +184,8 @@ export class ChecksumPrefetcher {
   }
 
   private isPresent(source: Leg, witness: Leg, unit: number): boolean {
-    const present = this.units.get(unit);
-    return present !== undefined && (present.leg !== source || witness === source);
-  }
-
-  private isRequested(source: Leg, witness: Leg, unit: number): boolean {
-    return this.isPresent(source, witness, unit) || this.fetches.has(toKey(unit, witness.slot));
+    const supplier = this.units.getSource(unit);
+    return supplier !== null && (supplier !== source.slot || witness === source);
   }
 
   private read(leg: Leg, first: number, last: number): void {
@@ -194,22 +206,13 @@ export class ChecksumPrefetcher {
     });
   }
 
-  /** Keeps a leg's copy of a unit, in the memory of the oldest unit once the limit is reached. */
-  private store(leg: Leg, unit: number, checksums: Int32Array): void {
-    let entry = this.units.get(unit);
-    if (entry !== undefined && entry.leg !== leg && areEqual(entry.checksums, checksums)) {
-      entry.leg = null;
-      return;
-    }
-    if (entry === undefined && this.units.size >= MAX_UNITS) {
-      const [oldest = 0] = this.units.keys();
-      entry = this.units.get(oldest);
-      this.units.delete(oldest);
-    }
-    entry ??= { checksums: new Int32Array(CHECKSUMS_PER_UNIT), leg };
-    entry.checksums.set(checksums);
-    entry.leg = leg;
-    this.units.set(unit, entry);
+  private store({ slot }: Leg, unit: number, checksums: Int32Array): void {
+    const wasPresent = this.units.update(unit, (cached, source) => {
+      if (source !== slot && areEqual(cached, checksums)) return TWO_LEGS;
+      cached.set(checksums);
+      return slot;
+    });
+    if (!wasPresent) this.units.add(unit, slot, checksums);
   }
 }
 

@@ -37,6 +37,10 @@ export class UnitReader {
     this.mirror = mirror;
   }
 
+  get totalUnits(): number {
+    return Math.ceil(this.mirror.sectors / (CHECKSUMS_PER_UNIT * CHECKSUM_BLOCK_SECTORS));
+  }
+
   /**
    * Returns the last unit to read for a caller that needs the units `first` to `last`. `wasRead` returns
    * true for a unit that the caller has read without an error, or is reading.
@@ -45,8 +49,7 @@ export class UnitReader {
     let run = 0;
     while (run * GROWTH_FACTOR < MAX_READ_UNITS && wasRead(first - run - 1)) run += 1;
     if (run < MIN_RUN_UNITS) return last;
-    const units = Math.ceil(this.mirror.sectors / (CHECKSUMS_PER_UNIT * CHECKSUM_BLOCK_SECTORS));
-    const end = Math.min(units, first + Math.min(MAX_READ_UNITS, run * GROWTH_FACTOR));
+    const end = Math.min(this.totalUnits, first + Math.min(MAX_READ_UNITS, run * GROWTH_FACTOR));
     let chosen = last;
     while (chosen + 1 < end && !wasRead(chosen + 1)) chosen += 1;
     return chosen;

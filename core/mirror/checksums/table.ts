@@ -58,9 +58,13 @@ export class ChecksumTable {
     return this.pending.count === 0;
   }
 
+  get entryCount(): number {
+    return this.entries.size;
+  }
+
   /** True if the writeback should start at once, so that the table does not become full. */
-  get isHalfFull(): boolean {
-    return 2 * this.entries.size >= this.maxEntries;
+  get isNearlyFull(): boolean {
+    return 4 * this.entries.size >= 3 * this.maxEntries;
   }
 
   /** True if new work that produces checksums has to wait for the writeback. */

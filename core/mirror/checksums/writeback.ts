@@ -3,6 +3,10 @@
  * legs. This background task is independent of the write-intent bitmap, so checksums reach the legs
  * about a second after a write, however long a region stays dirty.
  *
+ * Under scattered writes, one second collects about one change per unit, so each write would cost each leg two
+ * more requests. A pass that takes long therefore postpones the next one, until changes share their units and seeks.
+ * Checksums are then up to 30 seconds late (invariant S3). `mayPostpone` says when that is allowed.
+ *
  * Terms:
  *
  * - A *unit* is 8 sectors of a leg's checksum area, or 1024 checksums. A *batch* is a series of adjacent units, which
@@ -52,20 +56,22 @@ import {
 import { RegionBitset } from '../bitset.ts';
 import { DATA_PER_CHECKSUM_SECTOR, type SectorRange } from '../format/layout.ts';
 import { isMediaErrno, type Leg } from '../legs/leg.ts';
-import type { ChecksumContext, ChecksumSpaceWaiter } from '../state.ts';
+import type { ChecksumOwnerContext, ChecksumSpaceWaiter } from '../state.ts';
 import { ChecksumBackfill } from './backfill.ts';
 import { ChecksumIo } from './io.ts';
 import type { ChecksumState } from './settlement.ts';
 import { CHECKSUMS_PER_UNIT, SECTORS_PER_UNIT } from './table.ts';
 import { ChecksumUnitRepair } from './unit-repair.ts';
 
-const MAX_BATCH_UNITS = 32;
+const MAX_BATCH_UNITS = 128;
+/** A batch spans up to this many unchanged units in a row, which a hard disk passes much faster than it seeks. */
+const MAX_GAP_UNITS = 32;
 /**
  * The limits on the batches in flight. Short batches need little memory, so more are allowed. Scattered writes
  * produce many of them. A hard disk handles those in one sweep if it gets them together, whereas each further
  * round of requests makes it seek from the clients' data to the checksums and back.
  */
-const MAX_BATCHES_IN_FLIGHT = { short: 256, long: 32 };
+const MAX_BATCHES_IN_FLIGHT = { short: 256, long: 8 };
 const MAX_SHORT_BATCH_UNITS = 4;
 /** The number of chunks (requests of a backfill) after which a pass continues with the pending checksums. */
 const BACKFILL_CHUNKS_PER_PASS = 64;
@@ -75,6 +81,11 @@ const BACKFILL_CHUNKS_WITHOUT_PAUSE = 16;
 const BACKFILL_PAUSE_MS = 250;
 /** The upper limit of the delay between passes, which doubles after each failed pass. */
 const MAX_BACKOFF_MS = 30_000;
+/** A pass may be postponed until this multiple of the previous pass's duration has elapsed since that one began. */
+const INTERVAL_FACTOR = 20;
+/** These two limits keep the checksums less than 30 seconds late. Clients also share the disks with a long pass. */
+const MAX_INTERVAL_MS = 25_000;
+const MAX_PASS_MS = 4000;
 const DATA_PER_UNIT = DATA_PER_CHECKSUM_SECTOR * SECTORS_PER_UNIT;
 
 interface Batch {
@@ -95,7 +106,7 @@ export class ChecksumWriteback {
   readonly backfill: ChecksumBackfill;
   private readonly unitRepair: ChecksumUnitRepair;
   private readonly state: ChecksumState;
-  private readonly mirror: ChecksumContext;
+  private readonly mirror: ChecksumOwnerContext;
   private readonly delayMs: number;
   /** The transfers that can be reused, separated by the size of their buffers. */
   private readonly idleIos = { short: [] as ChecksumIo[], long: [] as ChecksumIo[] };
@@ -120,10 +131,13 @@ export class ChecksumWriteback {
   private isPaused = false;
   /** The number of consecutive passes that failed, which lengthens the delay before the next one. */
   private failedPasses = 0;
+  /** Step 4 of the latest pass, and the number of entries with which it began. */
+  private lastPass = { startMs: 0, durationMs: 0, entries: 0 };
+  /** True if a client has written since the timer was started. */
+  private hasNewWrites = false;
 
   /** `delayMs` is the time for which changes are collected before a pass. */
-  constructor(state: ChecksumState, delayMs: number) {
-    const { mirror } = state;
+  constructor(mirror: ChecksumOwnerContext, state: ChecksumState, delayMs: number) {
     const units = Math.ceil(mirror.sectors / DATA_PER_UNIT);
     this.state = state;
     this.mirror = mirror;
@@ -152,8 +166,43 @@ export class ChecksumWriteback {
   schedule(): void {
     if (this.isPassRunning || this.isPaused || this.mirror.limits.readOnly) return;
     const { table } = this.state;
-    if (table.isFull || (table.isHalfFull && this.failedPasses === 0)) this.startPass();
-    else this.timer ??= this.mirror.clock.after(this.computeDelayMs(), () => this.startPass());
+    if (table.isFull || (table.isNearlyFull && this.failedPasses === 0)) this.startPass();
+    else if (this.timer === null) this.startTimer(this.computeDelayMs());
+  }
+
+  /** Like `schedule`, for the checksums of a client's write. */
+  onClientWrite(): void {
+    this.schedule();
+    this.hasNewWrites = true;
+  }
+
+  /** A postponed pass is checked twice per delay, so that it starts within that delay after the last write. */
+  private startTimer(delayMs: number): void {
+    this.hasNewWrites = false;
+    this.timer = this.mirror.clock.after(delayMs, () => {
+      if (this.mayPostpone) this.startTimer(this.delayMs / 2);
+      else this.startPass();
+    });
+  }
+
+  /**
+   * True if clients keep writing, and the next pass is not due. After a crash, only a second leg can expose
+   * corruption where a checksum is missing, so a degraded mirror never waits. Neither does one that has to clean
+   * regions because of `maxDirty`.
+   */
+  private get mayPostpone(): boolean {
+    const { areClientsWriting, dirtyLog, legs } = this.mirror;
+    if (!(this.hasNewWrites || areClientsWriting) || this.isPassDue) return false;
+    const inSyncLegs = legs.filter(({ state }) => state === 'in-sync');
+    return inSyncLegs.length > 1 && !dirtyLog.areaPolicy.isOverLimit;
+  }
+
+  /** Predicts the duration of the next pass from that of the last one, as if all entries cost the same. */
+  private get isPassDue(): boolean {
+    const { startMs, durationMs, entries } = this.lastPass;
+    const intervalMs = Math.min(MAX_INTERVAL_MS, INTERVAL_FACTOR * durationMs);
+    const predictedMs = (durationMs * this.state.table.entryCount) / Math.max(1, entries);
+    return this.mirror.clock.nowMs() >= startMs + intervalMs || predictedMs >= MAX_PASS_MS;
   }
 
   /** Like `schedule`, but does nothing if a pass would have no work. */
@@ -240,20 +289,24 @@ export class ChecksumWriteback {
 
   /** Performs the steps of one pass, and notifies the waiters. Returns true if steps 3 to 5 succeeded. */
   private *runPass(turns: readonly Turn[], waiters: readonly Callback[]): Task<boolean> {
-    const { coverage } = this.state;
+    const { coverage, table } = this.state;
     for (const onGranted of turns) yield* awaitCallbackNow(onGranted);
     yield* this.unitRepair.run();
     const backfillErrno = yield* this.continueBackfill();
 
     const progress = coverage.beginWriteback();
+    const startMs = this.mirror.clock.nowMs();
+    const entries = table.entryCount;
     const isAllStored = yield* this.writePending();
+    this.lastPass = { startMs, durationMs: this.mirror.clock.nowMs() - startMs, entries };
     if (isAllStored) coverage.onWrittenBack(progress);
 
     const flushErrno = yield* this.flushIfNeeded();
     const isSuccess = backfillErrno === ERRNO.OK && isAllStored && flushErrno === ERRNO.OK;
-    this.failedPasses = isSuccess ? 0 : this.failedPasses + 1;
+    const needsUpdate = !this.isPaused && this.disabledCount !== this.recordedDisabledCount;
+    this.failedPasses = isSuccess && !needsUpdate ? 0 : this.failedPasses + 1;
 
-    this.recordDisabledChecksums();
+    if (needsUpdate) this.recordDisabledChecksums();
     for (const done of waiters) done(backfillErrno);
     return isSuccess;
   }
@@ -281,7 +334,7 @@ export class ChecksumWriteback {
    */
   private mustBackfillYield(chunks: number): boolean {
     if (chunks < BACKFILL_CHUNKS_WITHOUT_PAUSE || this.backfill.hasValidLeg) return false;
-    return this.mirror.pendingWrites.regionCount > 0 && !this.state.table.isHalfFull;
+    return this.mirror.pendingWrites.regionCount > 0 && !this.state.table.isNearlyFull;
   }
 
   /** Performs step 4. Returns false if some batch stays pending because of an error. */
@@ -315,7 +368,7 @@ export class ChecksumWriteback {
 
   /**
    * Returns the first batch at or after the unit `from`, or null if no unit is pending there. All units of
-   * a batch agree in `hasEntries` and `isUnused`, so that `updateLeg` can treat them alike.
+   * a batch agree in `isUnused`, and the pending ones in `hasEntries`, so that `updateLeg` can treat them alike.
    */
   private findBatch(from: number): Batch | null {
     const { table } = this.state;
@@ -324,10 +377,14 @@ export class ChecksumWriteback {
     const hasEntries = table.hasEntries(firstUnit);
     const isUnused = this.unusedUnits.test(firstUnit);
     let units = 1;
-    for (; units < MAX_BATCH_UNITS && firstUnit + units < this.unusedUnits.total; units += 1) {
-      const unit = firstUnit + units;
-      if (!table.isPending(unit * SECTORS_PER_UNIT, (unit + 1) * SECTORS_PER_UNIT - 1)) break;
-      if (table.hasEntries(unit) !== hasEntries || this.unusedUnits.test(unit) !== isUnused) break;
+    const end = Math.min(firstUnit + MAX_BATCH_UNITS, this.unusedUnits.total);
+    for (let unit = firstUnit + 1; unit < end; unit += 1) {
+      if (unit - firstUnit - units > MAX_GAP_UNITS || this.unusedUnits.test(unit) !== isUnused)
+        break;
+      const isGap = !table.isPending(unit * SECTORS_PER_UNIT, (unit + 1) * SECTORS_PER_UNIT - 1);
+      // An unused gap may be a hole in a file, which must not be filled.
+      if (isGap ? isUnused : table.hasEntries(unit) !== hasEntries) break;
+      if (!isGap) units = unit + 1 - firstUnit;
     }
     return { firstUnit, units, hasEntries, isUnused };
   }
@@ -427,7 +484,7 @@ export class ChecksumWriteback {
     const { table, cache, coverage } = this.state;
     const lastUnit = firstUnit + units - 1;
     for (let unit = firstUnit; unit <= lastUnit; unit += 1) {
-      cache.evict(unit);
+      cache.update(unit);
       table.finishWriteback(unit);
     }
     this.unflushed.setRange(firstUnit, lastUnit);
@@ -453,12 +510,10 @@ export class ChecksumWriteback {
 
   /**
    * Performs step 6, without waiting for the update. Each pass requests the update again until it has
-   * committed. This pass therefore counts as failed, so that the next one waits at least twice the normal delay.
+   * committed. Such a pass counts as failed, so that the attempts become rarer.
    */
   private recordDisabledChecksums(): void {
     const { disabledCount } = this;
-    if (this.isPaused || disabledCount === this.recordedDisabledCount) return;
-    this.failedPasses += 1;
     const onCommitted = (errno: number): void => {
       if (errno === ERRNO.OK) this.recordedDisabledCount = disabledCount;
     };

@@ -5,7 +5,8 @@
  *
  * 1. Take an exclusive range lock. The lock is held until completion, so that no other request can
  *    observe the legs while they differ. With checksums, the lock covers whole 4 KiB blocks, and
- *    blocks that are written in part are read first (../checksums/partial-write.ts).
+ *    blocks that are written in part are read first (../checksums/partial-write.ts). If a leg has to read back
+ *    what it discards, a DISCARD leaves out the blocks at its ends that are known to hold zeros.
  * 2. Durably mark the mirror as dirty in the superblock, and the affected regions as dirty in the
  *    write-intent bitmap. Space that is not zeroed yet is zeroed first, which may store the data already
  *    (../zeroing/README.md).
@@ -26,7 +27,7 @@ import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import { RangeLockRequest, type RangeLockOwner } from '../../block/range-lock.ts';
 import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
 import type { CommitWaiter } from '../superblock/update-queue.ts';
-import type { Leg } from '../legs/leg.ts';
+import { zeroesByDiscard, type Leg } from '../legs/leg.ts';
 import { isBlockAligned } from '../checksums/aligned-read.ts';
 import { CHECKSUM_BLOCK_SECTORS } from '../checksums/block-checksum.ts';
 import type {
@@ -62,6 +63,8 @@ export class MirrorWrite
   lastRegion = 0;
   private readonly mirror: WriteContext;
   private bio: Bio | null = null;
+  /** The part of the bio that goes to the legs. */
+  private readonly range = { firstSector: 0, sectors: 0 };
   private isSubmitted = false;
   /**
    * The value of `WritebackErrors.serial` at submission. The value changes whenever a flush fails
@@ -73,6 +76,8 @@ export class MirrorWrite
   private partialBlocks: PartialBlocks | null = null;
   /** Whether this write has such blocks, and whether they have been read. */
   private partialState: 'none' | 'unread' | 'read' = 'none';
+  /** The progress of a DISCARD that may skip known zeros. */
+  private skipState: 'none' | 'unloaded' | 'loading' = 'none';
   /** Set if the zeroing has stored this write's data in place of zeros. */
   private stored: StoredPayload | null = null;
 
@@ -90,6 +95,14 @@ export class MirrorWrite
     this.isSubmitted = false;
     this.error = 0;
     this.stored = null;
+    this.range.firstSector = bio.sector;
+    this.range.sectors = bio.sectors;
+    this.skipState = 'none';
+    if (bio.op !== REQ_OP.WRITE && this.mirror.legs.some(zeroesByDiscard)) {
+      // Discarded data can return after a power cut, so a client's zeros must really be written.
+      if (bio.op === REQ_OP.WRITE_ZEROES) bio.flags |= REQ_FLAG.NOUNMAP;
+      else if ((bio.flags & REQ_FLAG.FUA) === 0) this.skipState = 'unloaded';
+    }
     this.firstRegion = this.mirror.sectorToRegion(bio.sector);
     this.lastRegion = this.mirror.sectorToRegion(bio.sector + bio.sectors - 1);
     this.lockRequest.start = bio.sector;
@@ -144,10 +157,15 @@ export class MirrorWrite
     this.onMarkedDirty(errno);
   }
 
-  /** Returns true if the write now waits for its partial blocks, or for memory for checksums. */
+  /** Returns true if the write now waits for its checksums, its partial blocks, or memory for checksums. */
   private waitForChecksums(): boolean {
     const { checksums } = this.mirror;
     if (checksums === null) return false;
+    if (this.skipState === 'unloaded') {
+      this.skipState = 'loading';
+      checksums.load(this.range.firstSector, this.range.sectors, this);
+      return true;
+    }
     if (this.partialState === 'unread') {
       this.partialState = 'read';
       this.partialBlocks ??= checksums.createPartialBlocks(this);
@@ -157,7 +175,10 @@ export class MirrorWrite
   }
 
   onChecksumsLoaded(): void {
-    this.onRangeGranted();
+    if (this.skipState === 'loading') this.mirror.checksums?.skipKnownZeros(this.range);
+    this.skipState = 'none';
+    if (this.range.sectors === 0) this.completeDeferred(ERRNO.OK);
+    else this.onRangeGranted();
   }
 
   onChecksumSpace(): void {
@@ -210,7 +231,7 @@ export class MirrorWrite
         continue;
       }
       this.targetLegs[request.regionCount] = leg;
-      request.addRegion(leg.attachedDevice, bio.sector, bio.sectors);
+      request.addRegion(leg.attachedDevice, this.range.firstSector, this.range.sectors);
       leg.beginIo();
     }
     assert(request.regionCount > 0, 'I10: the mirror has no active leg');
@@ -220,7 +241,7 @@ export class MirrorWrite
     if (this.isAlreadyOnLegs(bio)) this.completeWithoutIo();
     else this.mirror.ioClient.submit(request);
     if (this.partialState === 'read') this.partialBlocks!.commit();
-    this.mirror.checksums?.onWrite(bio);
+    this.mirror.checksums?.onWrite(bio, this.range);
   }
 
   private isAlreadyOnLegs(bio: Bio): boolean {

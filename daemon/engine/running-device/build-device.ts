@@ -49,7 +49,7 @@ import { parseReadPolicy } from '../../../core/control/option-types.ts';
 import type { RollbackGuardStore } from '../../../core/mirror/superblock/rollback-guard.ts';
 import { LinearTarget } from '../../../core/target/linear.ts';
 import type { QueueLimits } from '../../../core/block/limits.ts';
-import { CLIENT_LOAD, createClientStats } from './client-load.ts';
+import { CHECKSUM_CACHE, CLIENT_LOAD, createClientStats } from './shared-tables.ts';
 
 /**
  * Everything that defines a device, apart from its open legs, as plain data. A field that is added
@@ -302,6 +302,7 @@ function createMirror(
     blockBytes,
     isShared: isLegUri,
     clientLoad: CLIENT_LOAD,
+    checksumCache: CHECKSUM_CACHE,
     onEvent,
     wallClockMs: () => Date.now(),
   });

@@ -94,6 +94,7 @@ export function getDeviceStats(
   const legs = mirror?.legs ?? [];
   return {
     io: toIoReport(clientStats, withLatencies),
+    ...(mirror?.checksums && { checksumCache: { ...mirror.checksumCacheCounts } }),
     legs: legs.map(({ slot, name, stats }) => {
       return { index: slot, leg: name, io: toIoReport(stats, withLatencies) };
     }),

@@ -10,9 +10,9 @@
  * forbids with MemorySwapMax=0. Until the code is locked, only the service's MemoryMin= protects it.
  */
 import { readFileSync } from 'node:fs';
-import { join } from 'node:path';
 import { errnoName } from '../../../core/base/errno.ts';
 import type { MemoryProtection } from '../../../core/control/status.ts';
+import { readCgroupSettings } from './cgroup.ts';
 import { PR_GET_IO_FLUSHER, systemCalls } from './syscalls.ts';
 import { tryReadFile } from './try-read.ts';
 
@@ -55,13 +55,4 @@ export function readMemoryProtection(): Omit<MemoryProtection, 'isWritebackProte
 
 function hasSwap(): boolean {
   return !/^SwapTotal:\s*0 /m.test(tryReadFile('/proc/meminfo') ?? '');
-}
-
-/** Reads a setting of this process's cgroup and of each one above it, as far as cgroup v2 has the setting. */
-function readCgroupSettings(name: string): readonly string[] {
-  const [, cgroup = ''] = /^0::(.*)$/m.exec(tryReadFile('/proc/self/cgroup') ?? '') ?? [];
-  const parts = cgroup.split('/');
-  return parts.flatMap(
-    (_, i) => tryReadFile(join('/sys/fs/cgroup', ...parts.slice(0, i + 1), name)) ?? [],
-  );
 }

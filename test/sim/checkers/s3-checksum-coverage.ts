@@ -1,7 +1,8 @@
 /*
  * Simulator checker for invariant S3: a block that no client has written recently has a valid
- * checksum on every in-sync leg, whether its region is dirty or not. The check runs at the end of
- * every run with checksums, and ../scenarios/checksum-coverage.ts also runs it after each fault.
+ * checksum on every in-sync leg, whether its region is dirty or not. `getChecksumDeadlineMs` says what
+ * is recent. The check runs at the end of every run with checksums, and
+ * ../scenarios/checksum-coverage.ts also runs it after each fault, and while clients write.
  */
 
 import { CHECKSUM, CHECKSUM_BLOCK_SECTORS } from '../../../core/mirror/checksums/block-checksum.ts';
@@ -9,7 +10,7 @@ import { locateChecksums } from '../../../core/mirror/format/layout.ts';
 import type { Simulation } from '../harness/simulation.ts';
 import { at } from '../util/at.ts';
 import { getDiskIndex } from '../util/disk-index.ts';
-import { fail, type Checker, isListedAsBad } from './checker.ts';
+import { fail, type Checker, getInSyncLegs, isListedAsBad } from './checker.ts';
 import { computeVisibleChecksum } from './s1-checksums.ts';
 
 export const checksumCoverageChecker: Checker = {
@@ -19,6 +20,14 @@ export const checksumCoverageChecker: Checker = {
     if (sim.options.keepsChecksums === true) checkChecksumCoverage(sim);
   },
 };
+
+/**
+ * Returns the time after a write by which its checksum must be on the legs, with the default timing. The two seconds
+ * include the writeback itself.
+ */
+export function getChecksumDeadlineMs(sim: Simulation, areClientsWriting: boolean): number {
+  return areClientsWriting && getInSyncLegs(sim).length > 1 ? 30_000 : 2000;
+}
 
 /**
  * Checks all blocks except `recentBlock`. A block of zeros may lack a checksum, because the block

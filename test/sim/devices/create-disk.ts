@@ -20,6 +20,8 @@ export function createDisk(options: SimOptions, index: number, clock: SimClock):
     logicalBlockSize: at(options.blockSizes, index),
     maxSectors: at(options.maxSectors, index),
     ...(options.zeroesLazily === true && options.seed % 2 === 0 && { isDisk: true }),
+    // Every third run has SATA SSDs, which zero by a discard.
+    slowZeroes: options.seed % 3 === 0,
     maxSegments: options.maxSegments,
     maxDiscardSectors: options.noDiscard ? 0 : DEFAULT_LIMITS.maxDiscardSectors,
     maxWriteZeroesSectors: at(options.noZeroes, index) ? 0 : DEFAULT_LIMITS.maxSectors,

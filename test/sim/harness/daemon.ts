@@ -13,6 +13,7 @@ import { SuspendableDevice } from '../../../core/target/suspendable.ts';
 import { resume, suspend } from '../../../core/target/suspend.ts';
 import { MirrorTarget } from '../../../core/target/mirror.ts';
 import type { MirrorEvent } from '../../../core/mirror/options.ts';
+import { createUnitCacheMemory } from '../../../core/mirror/checksums/unit-cache.ts';
 import { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { IoStats } from '../../../core/stats/io-stats.ts';
 import type { Prng } from '../../support/util/prng.ts';
@@ -109,6 +110,7 @@ export class SimDaemon {
       ...(start.dirtyLog && { dirtyLog: { ...start.dirtyLog, cleanAfterMs, frequentMisses } }),
       readPolicy: options.readPolicy,
       keepsChecksums: options.keepsChecksums,
+      checksumCache: createUnitCacheMemory(2 ** 16),
       // One seed in seven has a table with space for one entry, so that writes have to wait.
       checksumLimits: {
         writebackDelayMs: cleanAfterMs === undefined ? undefined : cleanAfterMs / 5,

@@ -94,7 +94,7 @@ const growMutant = mutantFactory((seed) =>
 
 /** Bugs in changing the checksums of a running mirror. */
 const LIVE_MUTANTS: readonly Mutant[] = [
-  liveMutant('keep the checksums of the legs valid while checksums are off', 5, () =>
+  liveMutant('keep the checksums of the legs valid while checksums are off', 3, () =>
     patchMethod<MirrorDevice>(MirrorDevice.prototype, 'switchChecksums', ({ legs }, call) => {
       const valid = legs.filter(({ hasChecksums }) => hasChecksums);
       call();
@@ -136,6 +136,16 @@ const COVERAGE_MUTANTS: readonly Mutant[] = [
         writeback.timer = null;
         return call();
       },
+    ),
+  ),
+  coverageMutant('postpone the checksum writeback for as long as clients write', 1, () =>
+    patchMethod(ChecksumWriteback.prototype, 'isPassDue', () => false),
+  ),
+  coverageMutant('postpone the checksum writeback of an idle or degraded mirror', 1, () =>
+    patchMethod<{ isPassDue: boolean }>(
+      ChecksumWriteback.prototype,
+      'mayPostpone',
+      ({ isPassDue }) => !isPassDue,
     ),
   ),
   coverageMutant('leave a partially written block without a checksum', 1, () => {
@@ -210,7 +220,7 @@ const BAD_BLOCK_MUTANTS: readonly Mutant[] = [
       badBlocks: undefined,
     })),
   ),
-  badBlockMutant('accept a bad block in a region that was dirty during a crash', 1, () =>
+  badBlockMutant('accept a bad block in a region that was dirty during a crash', 2, () =>
     patchMethod(ChecksumCache.prototype, 'isBad', () => false),
   ),
   badBlockMutant('keep a bad block listed after it was overwritten', 1, () =>
@@ -278,8 +288,12 @@ export const CHECKSUM_MUTANTS: readonly Mutant[] = [
       ({ comparison }, call) => (comparison.areEqual ? [] : call()),
     ),
   ),
-  defineMutant('mark a region clean before its checksums are on the legs', 99, () =>
-    patchMethod(ChecksumWriteback.prototype, 'hasUnsaved', () => false),
+  defineMutant('mark a region clean before its checksums are on the legs', 99, () => {
+    patchMethod(ChecksumWriteback.prototype, 'hasUnsaved', () => false);
+    patchMethod(Checksums.prototype, 'hasUnwritten', () => false);
+  }),
+  defineMutant('keep the old checksums in the cache after a writeback', 1, () =>
+    patchMethod(ChecksumCache.prototype, 'update', () => undefined),
   ),
   defineMutant('trust the checksums of dirty regions after a crash', 5, () =>
     patchMethod(ChecksumCache.prototype, 'isSuspect', () => false),

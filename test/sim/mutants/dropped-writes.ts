@@ -17,8 +17,8 @@ export const DROPPED_WRITE_MUTANTS: readonly Mutant[] = [
   dropMutant('verify a read with the checksums of the same leg', 97, () =>
     patchMethod(ChecksumPrefetcher.prototype, 'isNear', () => false),
   ),
-  dropMutant('forget which leg has supplied prefetched checksums', 75, () => {
-    patchMethod(ChecksumPrefetcher.prototype, 'isOnlyFrom', () => false);
+  dropMutant('forget which leg has supplied prefetched checksums', 63, () => {
+    patchMethod(ChecksumPrefetcher.prototype, 'isFromOtherLeg', () => true);
     patchMethod(ChecksumPrefetcher.prototype, 'wait', () => false);
   }),
   dropMutant('accept data that matches any of several checksums', 8, () =>

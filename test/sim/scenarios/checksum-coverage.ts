@@ -1,5 +1,5 @@
 /*
- * A simulator scenario for invariant S3: a block that no client has written in the last few seconds
+ * A simulator scenario for invariant S3: a block that no client has written recently
  * has a valid checksum on every in-sync leg, whatever has happened to its neighbors or the mirror.
  *
  * The mirror has the default timing and no I/O errors. Each step writes random data, including
@@ -11,11 +11,13 @@
 import { Prng } from '../../support/util/prng.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { CHECKSUM, CHECKSUM_BLOCK_SECTORS } from '../../../core/mirror/checksums/block-checksum.ts';
+import { locateChecksums } from '../../../core/mirror/format/layout.ts';
 import { addLeg, validateLegDevice } from '../../../core/mirror/legs/membership.ts';
 import { fail, getInSyncLegs, readVisible } from '../checkers/checker.ts';
 import {
   checkChecksumCoverage,
   checksumCoverageChecker,
+  getChecksumDeadlineMs,
   readStoredChecksums,
 } from '../checkers/s3-checksum-coverage.ts';
 import { SimFailure } from '../harness/failure.ts';
@@ -33,6 +35,8 @@ const WRITES_PER_STEP = 8;
 /** Longer than the delay of the checksum writeback, and shorter than that of the bitmap cleaner. */
 const WRITEBACK_MS = 2000;
 const STALL_MS = 10_000;
+/** The interval of a client that keeps writing. */
+const BUSY_INTERVAL_MS = 400;
 
 /** Runs the scenario for one seed. */
 export function runChecksumCoverage(seed: number, trace: Trace = null): SimResult {
@@ -73,6 +77,7 @@ class CoverageScenario {
     const steps = [
       () => this.turnChecksumsOffAndOn(),
       () => this.keepNeighborBusy(),
+      () => this.stopWritingAfterSlowWriteback(),
       () => this.crashWithCorruption(),
       () => this.writeIntoCorruptBlock(),
       () => this.restartWithCorruption(),
@@ -85,6 +90,8 @@ class CoverageScenario {
       step();
       this.waitAndCheck();
     }
+    // The mirror may be degraded now.
+    this.keepNeighborBusy();
   }
 
   private writeRandomly(): void {
@@ -128,15 +135,51 @@ class CoverageScenario {
     sim.advanceTime(WRITEBACK_MS);
   }
 
-  /** Keeps the first region dirty, and checks the other blocks while the writes continue. */
-  private keepNeighborBusy(): void {
+  /** Makes one pass of the writeback as slow as after scattered writes, so that the next one may be postponed. */
+  private slowDownWriteback(): void {
+    const { sim } = this;
+    const { sectors: dataSectors, regionSectors } = sim.options;
+    const leg = at(
+      sim.daemon.mirror.legs.filter(({ hasChecksums }) => hasChecksums),
+      0,
+    );
+    const first =
+      locateChecksums(leg.deviceSectors, { dataSectors, regionSectors })?.firstSector ?? 0;
+    const delayUs = 1000 * this.prng.pick([200, 900, 1800]);
+    this.write(0, CHECKSUM_BLOCK_SECTORS);
+    at(sim.disks, getDiskIndex(leg.name)).faults.addDelay({
+      first,
+      last: first,
+      delayUs,
+      remaining: 1,
+    });
+    sim.advanceTime(WRITEBACK_MS);
+    sim.runUntilIdle();
+  }
+
+  /** Writes all over the mirror, and then only to the first block, for `durationMs`. */
+  private keepWriting(durationMs: number): void {
+    const { clock } = this.sim;
+    this.slowDownWriteback();
     this.writeRandomly();
-    for (let i = 0; i < 8; i += 1) {
+    const endMs = clock.nowMs() + durationMs;
+    while (clock.nowMs() < endMs) {
       this.write(0, CHECKSUM_BLOCK_SECTORS);
-      this.sim.advanceTime(WRITEBACK_MS / 4);
+      this.sim.advanceTime(Math.min(BUSY_INTERVAL_MS, Math.max(1, endMs - clock.nowMs())));
     }
     this.sim.runUntilIdle();
+  }
+
+  /** Keeps the first region dirty, and checks the other blocks while the writes continue. */
+  private keepNeighborBusy(): void {
+    this.keepWriting(getChecksumDeadlineMs(this.sim, true));
     checkChecksumCoverage(this.sim, 0);
+  }
+
+  private stopWritingAfterSlowWriteback(): void {
+    this.keepWriting(WRITEBACK_MS);
+    this.sim.advanceTime(getChecksumDeadlineMs(this.sim, false));
+    checkChecksumCoverage(this.sim);
   }
 
   /**

@@ -373,7 +373,7 @@ describe('a verified read', () => {
     fixture.mirror.reconfigure({ verifyReads: true, readPolicy: { kind: 'prefer', leg: 0 } });
     at(fixture.legs, 1).submit = () => undefined;
     expect(read(5, 8)[0]).toBe(-1);
-    fixture.advanceTime(250, 50);
+    fixture.advanceTime(1000);
     expect(read(2048, 8)).toEqual([0, 2, 2]);
   });
 

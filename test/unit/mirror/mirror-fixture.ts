@@ -26,6 +26,7 @@ import {
   loadMirrorBitmap,
 } from '../../../core/mirror/assemble/load.ts';
 import type { MirrorOptions } from '../../../core/mirror/options.ts';
+import { createUnitCacheMemory } from '../../../core/mirror/checksums/unit-cache.ts';
 import { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { ManualClock } from '../../support/fakes/manual-clock.ts';
 import { createManualLoop, runUntilIdle } from '../../support/fakes/manual-loop.ts';
@@ -254,6 +255,7 @@ export class MirrorFixture {
           log: SILENT_LOG,
           readPolicy: { kind: 'round-robin' },
           keepsChecksums: this.keepsChecksums,
+          checksumCache: createUnitCacheMemory(2 ** 20),
           ...this.mirrorOptions,
           ...parts,
           legs,

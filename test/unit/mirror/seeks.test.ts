@@ -145,16 +145,6 @@ describe('a mirror of 256 MiB', () => {
     }
   });
 
-  it('seeks once on each leg for a random read', () => {
-    const starts = [40, 3, 57, 21, 9, 33].map((unit) => unit * UNIT_DATA_SECTORS);
-    read(fixture, starts, 8, 1);
-    expect(listBios(fixture, 0, REQ_OP.READ)).toHaveLength(starts.length);
-    expect([countSeeks(fixture, 0), countSeeks(fixture, 1)]).toEqual([6, 6]);
-    expect(listBios(fixture, 1, REQ_OP.READ, 'checksums').map(({ sectors }) => sectors)).toEqual(
-      starts.map(() => UNIT_SECTORS),
-    );
-  });
-
   it('scrubs with a few seeks, and reads all checksums from each leg again every time', () => {
     for (let pass = 0; pass < 2; pass += 1) {
       fixture.submitted = [];
@@ -206,17 +196,6 @@ it('saves the progress of a rebuild less often if that takes long', () => {
   fixture.submitted = [];
   fixture.advanceTime(25_000, 50);
   expect(listBios(fixture, 0, REQ_OP.WRITE, 'bitmap')).toHaveLength(3);
-});
-
-it('stores the checksums of 100 scattered writes in one sweep of reads and one of writes', () => {
-  const fixture = createMirror(100);
-  for (let region = 0; region < 100; region += 1)
-    fixture.writeSectors(region * REGION_SECTORS, 16, 2);
-  fixture.submitted = [];
-  fixture.advanceTime(1000);
-  const bios = fixture.submitted.filter(({ leg, area }) => leg === 0 && area === 'checksums');
-  const sweep = (op: ReqOp): ReqOp[] => new Array<ReqOp>(100).fill(op);
-  expect(bios.map(({ op }) => op)).toEqual([...sweep(REQ_OP.READ), ...sweep(REQ_OP.WRITE)]);
 });
 
 it('seeks to the bitmap about 20 times for random writes to a file of 2 GiB', () => {
