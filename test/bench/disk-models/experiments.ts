@@ -1,10 +1,11 @@
 // Defines what `npm run bench -- disk-models` measures. All commands are shell code for the guest.
 import type { DiskKind } from './disk-model.ts';
+import { FILLED_BYTES, MIRROR_WORKLOADS, SCATTERED_WRITE, SEQUENTIAL_WRITE } from './workloads.ts';
+import { SNAPSHOT_WORKLOADS, touchWorkingSet, type Phase, type Workload } from './workloads.ts';
 
-const KIB = 2 ** 10;
 const MIB = 2 ** 20;
 const GIB = 2 ** 30;
-const FILLED_BYTES = 128 * MIB;
+const PHASES: readonly Phase[] = ['warm-up', 'trial'];
 
 /** The kernel's names of the disks, which are also the names of the files that hold their content. */
 export const DISKS = ['nbd0', 'nbd1'];
@@ -13,85 +14,13 @@ const DEVICES = '/dev/nbd0 /dev/nbd1';
 /** The part of a rebuild that is timed, as bytes read from the source. dmiod flushes more often before it. */
 export const REBUILD_WINDOW = { startBytes: 256 * MIB, endBytes: 512 * MIB };
 
-export interface Workload {
-  readonly id: string;
-  readonly title: string;
-  readonly pattern: 'read' | 'write' | 'randread' | 'randwrite' | 'trim';
-  readonly blockBytes: number;
-  readonly depth: number;
-  readonly requests: number;
-  /** `filled` is a range in the middle of the disk, which favors metadata at neither end. */
-  readonly area: 'filled' | 'whole';
-  readonly flushesEachWrite?: true;
-  /** The gap between two requests of the pattern `write`. */
-  readonly skipBytes?: number;
-}
-
-const SEQUENTIAL = {
-  blockBytes: MIB,
-  depth: 4,
-  requests: FILLED_BYTES / MIB,
-  area: 'filled',
-} as const;
-const SCATTERED = { blockBytes: 4 * KIB, requests: 256, area: 'whole' } as const;
-const COMMITS = { blockBytes: 8 * KIB, depth: 1, area: 'filled', flushesEachWrite: true } as const;
-
-const SEQUENTIAL_WRITE: Workload = {
-  id: 'sequential-write',
-  title: 'Sequential write',
-  pattern: 'write',
-  ...SEQUENTIAL,
-};
-const RANDOM_WRITE: Workload = {
-  id: 'write-16',
-  title: 'Random write, depth 16',
-  pattern: 'randwrite',
-  ...SCATTERED,
-  depth: 16,
-};
-
-export const MIRROR_WORKLOADS: readonly Workload[] = [
-  { id: 'sequential-read', title: 'Sequential read', pattern: 'read', ...SEQUENTIAL },
-  SEQUENTIAL_WRITE,
-  { id: 'read', title: 'Random read, depth 1', pattern: 'randread', ...SCATTERED, depth: 1 },
-  { id: 'read-16', title: 'Random read, depth 16', pattern: 'randread', ...SCATTERED, depth: 16 },
-  RANDOM_WRITE,
-  {
-    id: 'commit',
-    title: 'Overwrite 8 KiB and flush',
-    pattern: 'randwrite',
-    ...COMMITS,
-    requests: 256,
-  },
-  // This comes last, because it destroys the data that the others need.
-  {
-    id: 'discard',
-    title: 'Discard',
-    pattern: 'trim',
-    ...SEQUENTIAL,
-    blockBytes: FILLED_BYTES / 4,
-    requests: 4,
-    depth: 1,
-  },
-];
-
-export const SNAPSHOT_WORKLOADS: readonly Workload[] = [
-  { ...SEQUENTIAL_WRITE, id: 'snapshot-write', title: 'Sequential overwrite' },
-  // The writes are 8 MiB apart, so that each is the first in its chunk on both stacks.
-  {
-    id: 'snapshot-commit',
-    title: 'Overwrite 8 KiB and flush',
-    pattern: 'write',
-    ...COMMITS,
-    requests: FILLED_BYTES / (8 * MIB),
-    skipBytes: 8 * MIB - COMMITS.blockBytes,
-  },
-];
-
-/** One measurement. Only `run` is timed. */
+/** One measurement. `warmUp` and `run` use the models of the disks, and only `run` is timed. */
 export interface Step {
   readonly workload: string;
+  /** The files that the commands read, by name. */
+  readonly files?: Readonly<Record<string, string>>;
   readonly before: string;
+  readonly warmUp?: string;
   readonly run: string;
   readonly after: string;
 }
@@ -113,7 +42,13 @@ interface Stack {
   readonly start: string;
   /** Fails unless both copies are in sync, and stops the mirror. */
   readonly stop: string;
+  /** Does the work that the mirror has deferred. */
+  readonly settle: string;
+  /** Loads the checksums of the working set into the cache. */
+  warmCache(kind: DiskKind): string;
   readonly fio: string;
+  /** The name under which `fio` opens the mirror. */
+  readonly device: string;
 }
 
 const FIO = 'fio --name=bench --thread';
@@ -122,13 +57,22 @@ const MD_CREATE = 'mdadm --create /dev/md0 --run --level 1 --raid-devices 2 --bi
 const MD_STOP = 'udevadm settle; mdadm --stop /dev/md0';
 
 function defineDmiod(snapshotSpace: string): Stack {
+  const fio = `${FIO} --ioengine=nbd --uri="nbd+unix:///data?socket=$PWD/nbd.sock" --filename=data`;
+  const readFromLeg = (leg: number, kind: DiskKind): string =>
+    `${DMIO} set data --read-policy prefer=${leg}; ${fio} ${touchWorkingSet(kind, 'read')}`;
   return {
     name: 'dmiod',
     format: `${DMIO} create data --mirror nbd0 nbd1 --snapshot-space ${snapshotSpace}; ${DMIO} remove data`,
     // Suspending marks the mirror as clean, which would otherwise happen during the trial.
     start: `${DMIO} assemble ${DEVICES}; ${DMIO} suspend data; ${DMIO} resume data`,
     stop: `${DMIO} status data --check; ${DMIO} remove data`,
-    fio: `${FIO} --ioengine=nbd --uri="nbd+unix:///data?socket=$PWD/nbd.sock"`,
+    // A suspension stores the checksums, and cleans the bitmap.
+    settle: `${DMIO} suspend data; ${DMIO} resume data`,
+    // The data of each leg is verified with the checksums of the other.
+    warmCache: (kind) =>
+      `${readFromLeg(0, kind)}; ${readFromLeg(1, kind)}; ${DMIO} set data --read-policy least-pending`,
+    fio,
+    device: 'data',
   };
 }
 
@@ -147,6 +91,9 @@ const MD: Stack = {
   start: `mdadm --assemble /dev/md0 ${DEVICES}; echo 0 > /sys/block/md0/md/safe_mode_delay`,
   stop: `[ $(cat /sys/block/md0/md/degraded) = 0 ]; [ $(cat /sys/block/md0/md/sync_action) = idle ]; ${MD_STOP}`,
   fio: `${FIO} --ioengine=libaio --direct=1 --allow_file_create=0 --filename=/dev/md0`,
+  device: '/dev/md0',
+  settle: '',
+  warmCache: () => '',
 };
 
 /** Returns a thin volume of LVM on md, so that its snapshots are mirrored too, as they are in dmiod. */
@@ -155,45 +102,51 @@ function defineThin({ sizeBytes }: DiskKind): Stack {
   const create = `vgcreate --setautoactivation n vg /dev/md0
     lvcreate --yes --type thin --extents 95%FREE --virtualsize ${Math.floor((0.9 * sizeBytes) / GIB)}G --name data vg/pool`;
   return {
+    ...MD,
     name: 'thin',
     format: formatMd('$a $b', `${create}; ${deactivate}`),
     start: `${MD.start}; vgchange --activate y vg`,
     stop: `${deactivate}; ${MD.stop}`,
     fio: MD.fio.replace('/dev/md0', '/dev/vg/data'),
+    device: '/dev/vg/data',
   };
 }
 
-/** Returns fio's command. fio picks the same random offsets in every run. */
-function buildLoad({ fio }: Stack, workload: Workload, { sizeBytes }: DiskKind): string {
-  const { pattern, blockBytes, depth, requests, area, skipBytes } = workload;
-  const toWholeGib = (share: number): number => Math.floor((share * sizeBytes) / GIB) * GIB;
-  const [offset, size] =
-    area === 'filled' ? [toWholeGib(0.5), FILLED_BYTES] : [0, toWholeGib(0.98)];
-  return [
-    `${fio} --rw=${pattern}${skipBytes === undefined ? '' : `:${skipBytes}`}`,
-    `--bs=${blockBytes} --iodepth=${depth} --norandommap`,
-    `--offset=${offset} --size=${size} --io_size=${requests * blockBytes}`,
-    `--fsync=${Number(workload.flushesEachWrite ?? false)} --end_fsync=${Number(pattern.endsWith('write'))}`,
-  ].join(' ');
+/** Returns the commands that run a workload without replay logs in full. */
+function fill({ fio, device }: Stack, workload: Workload, kind: DiskKind): string {
+  return PHASES.map((phase) => `${fio} ${workload.buildLoad(kind, phase, device).options}`).join(
+    '\n',
+  );
 }
 
-/** Each step starts the mirror, so that no cache is warm. */
+/** Each step starts the mirror, so that it inherits nothing from the previous one. */
+function defineStep(stack: Stack, workload: Workload, kind: DiskKind): Step {
+  const warmUp = workload.buildLoad(kind, 'warm-up', stack.device);
+  const trial = workload.buildLoad(kind, 'trial', stack.device);
+  return {
+    workload: workload.id,
+    files: { ...warmUp.logs, ...trial.logs },
+    before: `${stack.start}\n${workload.isCached ? stack.warmCache(kind) : ''}`,
+    warmUp: `${stack.fio} ${warmUp.options}`,
+    run: `${stack.fio} ${trial.options}\n${workload.isReadOnly ? '' : stack.settle}`,
+    after: stack.stop,
+  };
+}
+
 function defineLoads(stack: Stack, kind: DiskKind): Experiment {
-  // dmiod does not read unwritten regions from a disk, so everything that the workloads read is written first.
-  const fills = [SEQUENTIAL_WRITE, RANDOM_WRITE].map((one) => buildLoad(stack, one, kind));
+  // dmiod needs no checksums for unwritten regions, so everything that the workloads read is written first.
+  const fills = [
+    ...[SEQUENTIAL_WRITE, SCATTERED_WRITE].map((workload) => fill(stack, workload, kind)),
+    `${stack.fio} ${touchWorkingSet(kind, 'write')}`,
+  ];
   const workloads = MIRROR_WORKLOADS.filter(
-    ({ pattern }) => pattern !== 'trim' || kind.discardMs !== null,
+    ({ id }) => id !== 'discard' || kind.discardMs !== null,
   );
   return {
     stack: stack.name,
     format: stack.format,
-    prepare: [stack.start, ...fills, stack.stop].join('\n'),
-    steps: workloads.map((workload) => ({
-      workload: workload.id,
-      before: stack.start,
-      run: buildLoad(stack, workload, kind),
-      after: stack.stop,
-    })),
+    prepare: stack.name === 'dmiod' ? [stack.start, ...fills, stack.stop].join('\n') : '',
+    steps: workloads.map((workload) => defineStep(stack, workload, kind)),
   };
 }
 
@@ -201,11 +154,10 @@ function defineSnapshots(stack: Stack, kind: DiskKind, create: string, remove: s
   return {
     stack: stack.name,
     format: stack.format,
-    prepare: [stack.start, buildLoad(stack, SEQUENTIAL_WRITE, kind), stack.stop].join('\n'),
+    prepare: [stack.start, fill(stack, SEQUENTIAL_WRITE, kind), stack.stop].join('\n'),
     steps: SNAPSHOT_WORKLOADS.map((workload) => ({
-      workload: workload.id,
+      ...defineStep(stack, workload, kind),
       before: `${stack.start}; ${create}`,
-      run: buildLoad(stack, workload, kind),
       after: `${remove}; ${stack.stop}`,
     })),
   };

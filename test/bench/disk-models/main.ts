@@ -83,7 +83,7 @@ async function isGuestIdle(disks: readonly NbdDisk[]): Promise<boolean> {
 async function measureCost(
   disks: readonly NbdDisk[],
   kind: DiskKind,
-  { workload, run }: Step,
+  { workload, run }: Pick<Step, 'workload' | 'run'>,
 ): Promise<Pick<DiskTrial, 'virtualMs' | 'seeks' | 'flushes'>> {
   const models = disks.map((disk) => (disk.model = new DiskModel(kind)));
   const timeline = new Timeline(models);
@@ -124,7 +124,9 @@ async function runExperiment(experiment: Experiment, kind: DiskKind): Promise<Di
   await runShell(experiment.prepare);
   const trials: DiskTrial[] = [];
   for (const step of experiment.steps) {
+    for (const [name, text] of Object.entries(step.files ?? {})) writeFileSync(name, text);
     await runShell(step.before);
+    if (step.warmUp !== undefined) await measureCost(disks, kind, { ...step, run: step.warmUp });
     const cost = await measureCost(disks, kind, step);
     const trial = { disk: kind.label, stack: experiment.stack, workload: step.workload, ...cost };
     console.log(`${Math.round(process.uptime())} s: TRIAL ${JSON.stringify(trial)}`);

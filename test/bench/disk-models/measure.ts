@@ -15,7 +15,7 @@ function buildScript({ stacks, workloads }: Selection): string {
     # The guest does not have thin_check.
     echo 'global { thin_check_executable = "" } devices { global_filter = ["a|^/dev/md0$|", "r|.|"] }' >> /etc/lvm/lvmlocal.conf
     { echo "Linux $(uname -r)"; dpkg-query -Wf '\${Package} \${Version}\\n' lvm2 mdadm; } > versions
-    mount -t tmpfs -o size=2G tmpfs /mnt
+    mount -t tmpfs -o size=4G tmpfs /mnt
     cd /mnt
     node /host/tree/dist/test/bench/disk-models/main.js '${JSON.stringify({ stacks, workloads })}' /host/trials.json`;
 }
@@ -36,7 +36,7 @@ export async function measureDiskModels(
   try {
     guest.shareTree();
     console.error(`measuring in the guest, whose console is in ${guest.logPath}`);
-    const options = { memory: '2816M', timeoutMs: 3 * BOOT_TIMEOUT_MS };
+    const options = { memory: '5G', timeoutMs: 4 * BOOT_TIMEOUT_MS };
     const { code } = await guest.boot(buildScript(selection), options);
     if (code !== 0) throw new Error(`the guest did not finish. See ${guest.logPath}`);
     const read = (name: string): string => readFileSync(join(guest.shareDir, name), 'utf8').trim();

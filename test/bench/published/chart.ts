@@ -8,7 +8,7 @@ import type { Results } from './results.ts';
 import { listDiskRows, listKernelPathRows, STACK_LABELS, type Row } from './rows.ts';
 
 /** The rows of the tables that the chart shows. */
-const DISK_PANELS = ['sequential-write', 'read-16', 'write-16', 'commit', 'create', 'rebuild-25'];
+const DISK_PANELS = ['sequential-write', 'mixed', 'database', 'read-16', 'create', 'rebuild-25'];
 const KERNEL_PANELS = ['read', 'read-1m', 'write', 'write-32', 'write-1m', 'commit'];
 
 interface Column {

@@ -1,11 +1,7 @@
 // Computes the figures of the tables and the chart from the results.
 import type { DiskKind } from '../disk-models/disk-model.ts';
-import {
-  MIRROR_WORKLOADS,
-  REBUILD_WINDOW,
-  SNAPSHOT_WORKLOADS,
-} from '../disk-models/experiments.ts';
-import type { Experiment, Workload } from '../disk-models/experiments.ts';
+import { REBUILD_WINDOW, type Experiment } from '../disk-models/experiments.ts';
+import { MIRROR_WORKLOADS, SNAPSHOT_WORKLOADS, type Workload } from '../disk-models/workloads.ts';
 import { KERNEL_STACKS, KERNEL_WORKLOADS } from '../kernel-path/measure.ts';
 import { median } from '../stats.ts';
 import type { DiskResults, KernelPathResults } from './results.ts';
@@ -64,9 +60,10 @@ export function listDiskRows({ trials }: DiskResults, kind: DiskKind) {
     });
 
   const defineRate = (workload: Workload, rival: Experiment['stack']): Row => {
-    const { id, title, blockBytes, requests } = workload;
+    const { id, title, streamBlockBytes } = workload;
+    const count = workload.countOperations(kind);
     const [unit, amount] =
-      blockBytes < 2 ** 20 ? ['IOPS', requests] : ['MB/s', (requests * blockBytes) / 1e6];
+      streamBlockBytes === undefined ? ['op/s', count] : ['MB/s', (count * streamBlockBytes) / 1e6];
     const values = convert(id, rival, (ms) => (1000 * amount) / ms);
     return { id, title, unit, isHigherBetter: true, values };
   };
