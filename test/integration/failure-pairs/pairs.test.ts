@@ -141,8 +141,12 @@ async function expectRecovery(host: Host, failures: [Failure, Failure], isSameDi
   await host.mustRun('dmio status --check');
 }
 
-const CASES = Object.entries(FAILURES).flatMap(([first, one]) =>
-  Object.entries(FAILURES).flatMap(([second, other]) => {
+/** CI takes each failure twice as the first and twice as the second. `npm run soak -- long` takes all pairs. */
+const CI_SAMPLE_INTERVAL = 4;
+
+const CASES = Object.entries(FAILURES).flatMap(([first, one], i) =>
+  Object.entries(FAILURES).flatMap(([second, other], j) => {
+    if (!IS_LONG_RUN && (i + j) % CI_SAMPLE_INTERVAL !== 0) return [];
     const pair = { first, second, failures: [one, other] as [Failure, Failure] };
     const hasTwoDisks = one.loses !== undefined && other.loses !== undefined;
     return [
