@@ -44,8 +44,8 @@ interface Stack {
   readonly stop: string;
   /** Does the work that the mirror has deferred. */
   readonly settle: string;
-  /** Loads the checksums of the working set into the cache. */
-  warmCache(kind: DiskKind): string;
+  /** Fills dmiod's checksum cache, or makes the working set dirty in md's bitmap. */
+  prepareWorkingSet(kind: DiskKind): string;
   readonly fio: string;
   /** The name under which `fio` opens the mirror. */
   readonly device: string;
@@ -69,7 +69,7 @@ function defineDmiod(snapshotSpace: string): Stack {
     // A suspension stores the checksums, and cleans the bitmap.
     settle: `${DMIO} suspend data; ${DMIO} resume data`,
     // The data of each leg is verified with the checksums of the other.
-    warmCache: (kind) =>
+    prepareWorkingSet: (kind) =>
       `${readFromLeg(0, kind)}; ${readFromLeg(1, kind)}; ${DMIO} set data --read-policy least-pending`,
     fio,
     device: 'data',
@@ -93,7 +93,7 @@ const MD: Stack = {
   fio: `${FIO} --ioengine=libaio --direct=1 --allow_file_create=0 --filename=/dev/md0`,
   device: '/dev/md0',
   settle: '',
-  warmCache: () => '',
+  prepareWorkingSet: (kind) => `${MD.fio} ${touchWorkingSet(kind, 'write')}`,
 };
 
 /** Returns a thin volume of LVM on md, so that its snapshots are mirrored too, as they are in dmiod. */
@@ -126,7 +126,7 @@ function defineStep(stack: Stack, workload: Workload, kind: DiskKind): Step {
   return {
     workload: workload.id,
     files: { ...warmUp.logs, ...trial.logs },
-    before: `${stack.start}\n${workload.isCached ? stack.warmCache(kind) : ''}`,
+    before: `${stack.start}\n${workload.usesWorkingSet ? stack.prepareWorkingSet(kind) : ''}`,
     warmUp: `${stack.fio} ${warmUp.options}`,
     run: `${stack.fio} ${trial.options}\n${workload.isReadOnly ? '' : stack.settle}`,
     after: stack.stop,

@@ -31,8 +31,8 @@ export interface Workload {
   readonly title: string;
   /** The size of an operation, if the result is a throughput. */
   readonly streamBlockBytes?: number;
-  /** True if the workload has a bounded working set, whose checksums are in the cache. */
-  readonly isCached?: true;
+  /** True if the workload stays within the working set, for which the mirror is prepared as by hours of use. */
+  readonly usesWorkingSet?: true;
   /** True if the workload leaves the mirror no work to do afterward. */
   readonly isReadOnly?: true;
   countOperations(kind: DiskKind): number;
@@ -103,7 +103,7 @@ function defineReplayed(
   return {
     id,
     title,
-    isCached: true,
+    usesWorkingSet: true,
     countOperations: () => operations,
     buildLoad(kind, phase, device) {
       const prng = new Prng(phase === 'trial' ? 1 : 2);
@@ -149,7 +149,7 @@ export const SCATTERED_WRITE = defineScattered(
   'write-16',
   'Random write, whole disk',
   '--rw=randwrite --iodepth=16 --end_fsync=1',
-  ({ isRotational }) => (isRotational ? 3072 : 8192),
+  ({ isRotational }) => (isRotational ? 2048 : 4096),
 );
 
 export const MIRROR_WORKLOADS: readonly Workload[] = [
@@ -164,14 +164,14 @@ export const MIRROR_WORKLOADS: readonly Workload[] = [
     }),
   ),
   defineReplayed('mixed', '70% reads and 30% writes, 8 GiB', {
-    operations: 16_384,
+    operations: 6144,
     operation: (pickPage, prng) => [
       (prng.ratio(7, 10) ? read : write)(pickPage()),
       ...(prng.ratio(1, 200) ? [FLUSH] : []),
     ],
   }),
   defineReplayed('database', 'Database transactions, 8 GiB', {
-    operations: 4096,
+    operations: 1536,
     operation: (pickPage, _, logOffset) => [
       read(pickPage()),
       write(pickPage()),
@@ -181,7 +181,7 @@ export const MIRROR_WORKLOADS: readonly Workload[] = [
   }),
   defineReplayed('commit', 'Overwrite and flush, 8 GiB, depth 1', {
     clients: 1,
-    operations: 3072,
+    operations: 1024,
     operation: (pickPage) => [write(pickPage()), FLUSH],
   }),
   asReadOnly(
@@ -207,7 +207,7 @@ export const SNAPSHOT_WORKLOADS: readonly Workload[] = [
 
 /**
  * Returns fio's options for a request in each 4 MiB of the working set. That is the data of one block of
- * checksums, so a write makes dmiod store them all, and a read loads them.
+ * checksums, so the writes make dmiod store them all, and the reads load them.
  */
 export function touchWorkingSet(kind: DiskKind, op: 'read' | 'write'): string {
   const range = `--offset=${locate(kind)} --size=${WORKING_SET_BYTES}`;
