@@ -11,6 +11,12 @@ import { isMainThread } from 'node:worker_threads';
 import { WorkerWaker } from '../../../daemon/engine/uring/kernel-workers.ts';
 import { DataPlaneClock } from '../../../daemon/engine/uring/timers.ts';
 
+/**
+ * The daemon sleeps in real time. If it slept only until a timer that is microseconds ahead of the stopped clock, the
+ * guest would never be idle, and the clock would never advance.
+ */
+const MIN_SLEEP_MS = 5;
+
 const fd = openSync('clock', 'r');
 const time = new Float64Array(1);
 const tick = (): void => void readSync(fd, time, 0, time.byteLength, 0);
@@ -23,7 +29,17 @@ if (isMainThread) {
   };
 } else {
   tick();
-  Object.assign(DataPlaneClock.prototype, { tick, nowMs: () => time[0] });
+  const untilNextMs: (this: DataPlaneClock) => number = Reflect.get(
+    DataPlaneClock.prototype,
+    'untilNextMs',
+  );
+  Object.assign(DataPlaneClock.prototype, {
+    tick,
+    nowMs: () => time[0],
+    untilNextMs(this: DataPlaneClock) {
+      return Math.max(MIN_SLEEP_MS, untilNextMs.call(this));
+    },
+  });
 
   // This class waits for the kernel and not for a disk, so it keeps the real clock.
   const realClock = { nowMs: () => performance.now() };
