@@ -1,4 +1,4 @@
-// Strikes a host with every ordered pair of ordinary failures, and then runs the first command that
+// Strikes a host with ordered pairs of ordinary failures, and then runs the first command that
 // `dmio status` prints, again and again. That must end at HEALTHY with all data that md would have kept.
 import type { DeviceStatus } from '../../../core/control/status.ts';
 import { needs } from '../../support/capabilities.ts';
