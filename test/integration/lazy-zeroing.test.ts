@@ -17,9 +17,12 @@ import { startDaemon } from '../support/process/programs.ts';
 import { runOrThrow } from '../support/process/run.ts';
 import type { TestProcess } from '../support/process/test-process.ts';
 
-/** A slow disk zeroes less than 10 MiB per second, and so needs more than the 30 seconds that a command waits. */
+/**
+ * A slow disk zeroes 4 MiB per second, and so needs more than the 30 seconds that a command waits. With a shorter
+ * delay, the mirror would send larger requests, which this disk completes in the same time.
+ */
 const SIZE_MIB = 400;
-const SLOW = ['--filter=delay', 'delay-zero=110ms'];
+const SLOW = ['--filter=delay', 'delay-zero=260ms'];
 const FLAG_ZEROING = 32;
 
 const servers = new Map<string, ServerProcess>();
