@@ -149,9 +149,9 @@ export class CopyTargets {
 
   /** Uses WRITE_ZEROES, so that the legs can keep a hole, or a plain write if a leg rejects that. */
   private *writeZeroes(legs: readonly Leg[], chunk: Chunk): Task<ChunkResult> {
-    // The zeros may be a client's. If discarded data returns in their place, only a checksum can notice.
-    const isAtRisk =
-      chunk.source !== null && this.mirror.checksums === null && legs.some(zeroesByDiscard);
+    // Copied zeros may be a client's, so they must not depend on a discard that a power cut can undo.
+    const isCopy = chunk.source !== null || chunk.data !== null;
+    const isAtRisk = isCopy && legs.some(zeroesByDiscard);
     const allocation =
       isAtRisk || this.mustAllocate(legs, chunk) ? REQ_FLAG.NOUNMAP : REQ_FLAG.NONE;
     const flags = this.chooseFlags(legs) | allocation;

@@ -104,8 +104,8 @@ describe("a client's zeros survive the return of discarded data", () => {
     });
   });
 
-  it('after a resync without checksums', () => {
-    const mirror = createSsdMirror({ checksums: false });
+  it.each([true, false])('after a resync, with checksums=%s', (checksums) => {
+    const mirror = createSsdMirror({ checksums });
     const { fixture } = mirror;
     const leg = at(fixture.mirror.legs, 1);
     failLeg(fixture.mirror, leg, () => undefined);
