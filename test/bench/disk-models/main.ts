@@ -58,12 +58,17 @@ async function runShell(script: string): Promise<void> {
   await processes.run(argv, '.', COMMAND_TIMEOUT_MS).finally(() => clearInterval(ticker));
 }
 
+/**
+ * Attaches a file as a disk. The kernel's writeback throttling is turned off, because it would judge the disk
+ * by the real clock, and hold back md's writes.
+ */
 async function connectDisk(name: string, fd: number, kind: DiskKind): Promise<NbdDisk> {
   const disk = new NbdDisk(fd, kind);
   await disk.listen(`${name}.sock`);
   await runShell(`nbd-client -unix ${name}.sock /dev/${name} -block-size 512
     echo ${Number(kind.isRotational)} > /sys/block/${name}/queue/rotational
-    echo 1280 > /sys/block/${name}/queue/max_sectors_kb`);
+    echo 1280 > /sys/block/${name}/queue/max_sectors_kb
+    echo 0 > /sys/block/${name}/queue/wbt_lat_usec`);
   return disk;
 }
 
