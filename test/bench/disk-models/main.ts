@@ -15,7 +15,7 @@ import { setImmediate as pollSockets, setTimeout as sleep } from 'node:timers/pr
 import { getItem } from '../../../core/base/assert.ts';
 import { ROOT } from '../../support/root.ts';
 import { pollUntil } from '../../support/util/poll.ts';
-import { ProcessGroup } from '../child-processes.ts';
+import { ProcessGroup, type BenchProcess } from '../child-processes.ts';
 import { isSelected, type DiskTrial, type Selection } from '../published/results.ts';
 import { DISK_KINDS, DiskModel, type DiskKind } from './disk-model.ts';
 import {
@@ -120,7 +120,29 @@ async function measureCost(
   return cost;
 }
 
+/**
+ * Starts the daemon of one experiment. User-mode Linux can need a mapping on the host for each page of a process. A
+ * daemon that had run all experiments would exceed the host's `vm.max_map_count`, and then fault forever.
+ */
+async function startDaemon(): Promise<BenchProcess> {
+  const preload = ['--import', join(ROOT, 'dist/test/bench/disk-models/virtual-clock.js')];
+  const args = '--control control.sock --state-dir state --listen unix:nbd.sock --engine uring';
+  const argv = [
+    process.execPath,
+    ...preload,
+    join(ROOT, 'dist/daemon/main.js'),
+    ...args.split(' '),
+  ];
+  const daemon = processes.start(argv, '.');
+  await pollUntil(() => existsSync('control.sock') && existsSync('nbd.sock'), {
+    description: 'dmiod has started',
+    timeoutMs: COMMAND_TIMEOUT_MS,
+  });
+  return daemon;
+}
+
 async function runExperiment(experiment: Experiment, kind: DiskKind): Promise<DiskTrial[]> {
+  const daemon = await startDaemon();
   const files = DISKS.map((name) => ({ name, fd: openSync(name, 'w+') }));
   for (const { fd } of files) ftruncateSync(fd, kind.sizeBytes);
   await runShell(experiment.format);
@@ -138,6 +160,7 @@ async function runExperiment(experiment: Experiment, kind: DiskKind): Promise<Di
     trials.push(trial);
     await runShell(step.after);
   }
+  await daemon.stop();
   for (const { name, fd } of files) {
     await runShell(`nbd-client -disconnect /dev/${name}`);
     closeSync(fd);
@@ -148,31 +171,7 @@ async function runExperiment(experiment: Experiment, kind: DiskKind): Promise<Di
 
 const [selectionJson = '', resultsFile = ''] = process.argv.slice(2);
 const selection = JSON.parse(selectionJson) as Selection;
-const daemonArgs = [
-  '--control',
-  'control.sock',
-  '--state-dir',
-  'state',
-  '--listen',
-  'unix:nbd.sock',
-];
-const preload = ['--import', join(ROOT, 'dist/test/bench/disk-models/virtual-clock.js')];
 advanceDaemonClock(TICK_MS);
-processes.start(
-  [
-    process.execPath,
-    ...preload,
-    join(ROOT, 'dist/daemon/main.js'),
-    ...daemonArgs,
-    '--engine',
-    'uring',
-  ],
-  '.',
-);
-await pollUntil(() => existsSync('control.sock') && existsSync('nbd.sock'), {
-  description: 'dmiod has started',
-  timeoutMs: COMMAND_TIMEOUT_MS,
-});
 const trials: DiskTrial[] = [];
 // Each experiment runs on both kinds of disk before the next one starts.
 const runs = DISK_KINDS.flatMap((kind) =>
