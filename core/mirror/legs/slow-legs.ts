@@ -274,7 +274,9 @@ export class SlowLegMonitor {
     slowState.fastProbes = isFast ? slowState.fastProbes + 1 : 0;
     if (slowState.fastProbes < FAST_PROBES_TO_RECOVER) return;
     slowState.fastProbes = 0;
-    leg.latency.clearSlow(latencyMs);
+    // The probe met an empty queue, while the other legs had all the reads. With the probe's latency, this leg
+    // would make them look slow in turn, and the legs would keep taking each other's place.
+    leg.latency.clearSlow(Math.max(latencyMs, best?.latency.readMs ?? 0));
   }
 }
 

@@ -5,6 +5,7 @@ import { Bio } from '../../../core/block/bio.ts';
 import { BufferRef, IoOrigin } from '../../../core/block/buffer-ref.ts';
 import { REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 import { createUnitCacheMemory } from '../../../core/mirror/checksums/unit-cache.ts';
+import { STALL_MS } from '../../../core/mirror/legs/slow-legs.ts';
 import type { MirrorOptions } from '../../../core/mirror/options.ts';
 import { LOAD } from '../../../core/stats/io-stats.ts';
 import { DiskModel, HARD_DISK } from '../../bench/disk-models/disk-model.ts';
@@ -136,6 +137,14 @@ it('repeats no read on two healthy hard disks, and keeps both busy', () => {
   expect(reads).toHaveLength(2000);
   for (const slot of [0, 1])
     expect(reads.filter(({ leg }) => leg === slot).length).toBeGreaterThan(800);
+});
+
+it('uses both hard disks again after one has stalled under a deep queue', () => {
+  const rig = new Rig(256).fill().addHardDisks();
+  const healthyMs = rig.readRandomly(2000, 32);
+  at(rig.fixture.mirror.legs, 0).latency.markSlow(STALL_MS);
+  rig.readRandomly(1000, 32);
+  expect(rig.readRandomly(2000, 32)).toBeLessThan(1.1 * healthyMs);
 });
 
 describe('the checksum cache', () => {
