@@ -1,7 +1,8 @@
 // Defines what `npm run bench -- disk-models` measures. All commands are shell code for the guest.
 import type { DiskKind } from './disk-model.ts';
 import { FILLED_BYTES, MIRROR_WORKLOADS, SCATTERED_WRITE, SEQUENTIAL_WRITE } from './workloads.ts';
-import { SNAPSHOT_WORKLOADS, touchWorkingSet, type Phase, type Workload } from './workloads.ts';
+import { SNAPSHOT_WORKLOADS, touchWholeDisk, touchWorkingSet } from './workloads.ts';
+import type { Phase, Workload } from './workloads.ts';
 
 const MIB = 2 ** 20;
 const GIB = 2 ** 30;
@@ -46,6 +47,8 @@ interface Stack {
   readonly settle: string;
   /** Fills dmiod's checksum cache, or makes the working set dirty in md's bitmap. */
   prepareWorkingSet(kind: DiskKind): string;
+  /** Dirties the bitmap as sustained writes to the whole disk do, if the warm-up is too short for that. */
+  prepareWholeDisk(kind: DiskKind): string;
   readonly fio: string;
   /** The name under which `fio` opens the mirror. */
   readonly device: string;
@@ -71,6 +74,7 @@ function defineDmiod(snapshotSpace: string): Stack {
     // The data of each leg is verified with the checksums of the other.
     prepareWorkingSet: (kind) =>
       `${readFromLeg(0, kind)}; ${readFromLeg(1, kind)}; ${DMIO} set data --read-policy least-pending`,
+    prepareWholeDisk: () => '',
     fio,
     device: 'data',
   };
@@ -94,6 +98,8 @@ const MD: Stack = {
   device: '/dev/md0',
   settle: '',
   prepareWorkingSet: (kind) => `${MD.fio} ${touchWorkingSet(kind, 'write')}`,
+  // Only an SSD is fast enough to return to a chunk of 64 MiB before md would have cleaned it.
+  prepareWholeDisk: (kind) => (kind.isRotational ? '' : `${MD.fio} ${touchWholeDisk(kind)}`),
 };
 
 /** Returns a thin volume of LVM on md, so that its snapshots are mirrored too, as they are in dmiod. */
@@ -126,7 +132,11 @@ function defineStep(stack: Stack, workload: Workload, kind: DiskKind): Step {
   return {
     workload: workload.id,
     files: { ...warmUp.logs, ...trial.logs },
-    before: `${stack.start}\n${workload.usesWorkingSet ? stack.prepareWorkingSet(kind) : ''}`,
+    before: [
+      stack.start,
+      workload.usesWorkingSet ? stack.prepareWorkingSet(kind) : '',
+      workload === SCATTERED_WRITE ? stack.prepareWholeDisk(kind) : '',
+    ].join('\n'),
     warmUp: `${stack.fio} ${warmUp.options}`,
     run: `${stack.fio} ${trial.options}\n${workload.isReadOnly ? '' : stack.settle}`,
     after: stack.stop,

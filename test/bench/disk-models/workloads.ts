@@ -13,6 +13,8 @@ const WARM_UP_SHARE = 1 / 4;
 const STREAM_BYTES = 512 * MIB;
 export const FILLED_BYTES = (1 + WARM_UP_SHARE) * STREAM_BYTES;
 const WORKING_SET_BYTES = 8 * GIB;
+/** The share of a disk that every stack has left for data. */
+const WHOLE_DISK_SHARE = 0.98;
 
 export type Phase = 'warm-up' | 'trial';
 
@@ -87,7 +89,7 @@ function defineScattered(
     title,
     countOperations,
     buildLoad(kind, phase) {
-      const offsets = `--size=${locate(kind, 0.98)} --norandommap --randseed=${phase === 'trial' ? 1 : 2}`;
+      const offsets = `--size=${locate(kind, WHOLE_DISK_SHARE)} --norandommap --randseed=${phase === 'trial' ? 1 : 2}`;
       const bytes = 4 * KIB * scale(countOperations(kind), phase);
       return { options: `${options} --bs=4k ${offsets} --io_size=${bytes}`, logs: {} };
     },
@@ -210,7 +212,15 @@ export const SNAPSHOT_WORKLOADS: readonly Workload[] = [
  * checksums, so the writes make dmiod store them all, and the reads load them.
  */
 export function touchWorkingSet(kind: DiskKind, op: 'read' | 'write'): string {
-  const range = `--offset=${locate(kind)} --size=${WORKING_SET_BYTES}`;
-  const bytes = (WORKING_SET_BYTES / (4 * MIB)) * 4 * KIB;
-  return `--rw=${op}:${4 * MIB - 4 * KIB} --bs=4k --iodepth=16 ${range} --io_size=${bytes}`;
+  return touch(op, locate(kind), WORKING_SET_BYTES, 4 * MIB);
+}
+
+/** Returns fio's options for a write to each 64 MiB chunk of md's bitmap that `SCATTERED_WRITE` can reach. */
+export function touchWholeDisk(kind: DiskKind): string {
+  return touch('write', 0, locate(kind, WHOLE_DISK_SHARE), 64 * MIB);
+}
+
+function touch(op: 'read' | 'write', offset: number, size: number, strideBytes: number): string {
+  const range = `--offset=${offset} --size=${size} --io_size=${(size / strideBytes) * 4 * KIB}`;
+  return `--rw=${op}:${strideBytes - 4 * KIB} --bs=4k --iodepth=16 ${range}`;
 }
