@@ -1,6 +1,7 @@
 // Removes files from dist/ whose source file no longer exists, because `tsc -b` leaves them in
 // place. Without this step, a deleted test would keep running from its compiled copy.
-import { existsSync, readdirSync, rmSync } from 'node:fs';
+// Also links dist/test/bin/node to this Node.js, for the PATH of the tests (test/support/process/run.ts).
+import { existsSync, mkdirSync, readdirSync, rmSync, symlinkSync } from 'node:fs';
 import { join, relative } from 'node:path';
 
 const root = join(import.meta.dirname, '..');
@@ -16,3 +17,7 @@ for (const entry of existsSync(dist) ? readdirSync(dist, { recursive: true }) : 
     console.log(`removed ${relative(root, path)}: its source file no longer exists`);
   }
 }
+
+mkdirSync(join(dist, 'test/bin'), { recursive: true });
+rmSync(join(dist, 'test/bin/node'), { force: true });
+symlinkSync(process.execPath, join(dist, 'test/bin/node'));

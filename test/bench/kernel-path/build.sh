@@ -1,7 +1,7 @@
 #!/bin/bash
 # Usage: build.sh DIR
 #
-# Builds DIR/vmlinuz, which is the kernel of Debian 13, and DIR/initrd, which holds its storage drivers, mdadm, LVM and Node.js.
+# Builds DIR/vmlinuz, which is the kernel of Debian 13, and DIR/initrd, which holds its storage drivers, mdadm and LVM.
 # DIR/versions lists their versions. Requires root, mmdebstrap, kmod and cpio.
 set -eu -o pipefail
 export PATH=$PATH:/usr/sbin:/sbin
@@ -10,7 +10,7 @@ rm -rf "$image.new" && mkdir -p "$image.new" && cd "$image.new"
 
 mirror=$(apt-get indextargets --format '$(REPO_URI) $(COMPONENT)' 'Origin: Debian' 'Label: Debian' | sed -n '1s/ main$//p')
 mmdebstrap --quiet --variant=extract --mode=root --aptopt='Acquire::Languages "none"' \
-  --include=base-files,busybox,kmod,linux-image-amd64,lvm2,mdadm,nbd-client,nodejs,util-linux \
+  --include=base-files,busybox,kmod,linux-image-amd64,lvm2,mdadm,nbd-client,libatomic1,libstdc++6,util-linux \
   --extract-hook='ls "$1/var/cache/apt/archives" > packages' \
   trixie root "deb ${mirror:-http://deb.debian.org/debian} trixie main"
 sed -nE 's/^(linux-image-amd64|lvm2|mdadm)_([^_]+)_.*/\1 \2/p' packages | sed 's/linux-image-amd64/Linux/' > versions

@@ -43,9 +43,10 @@ const REQUIREMENTS = [
   { command: 'gcc', debianPackage: 'gcc', reason: 'compiles the load generator' },
 ];
 
-/** Appends this build to the image's initrd. */
+/** Appends this build and this Node.js to the image's initrd. */
 const PACK_SCRIPT = `project=$1 source=$2 image=$3
   mkdir -p root/opt/{dist,node_modules}
+  install -D '${process.execPath}' root/usr/bin/node
   cp -r "$project/dist/bin" root/opt/dist/
   cp -rL "$project"/node_modules/{koffi,@koromix} root/opt/node_modules/
   cp "$project"/package.json root/opt/

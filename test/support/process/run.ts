@@ -3,8 +3,11 @@
 import { execFile, execFileSync, spawnSync } from 'node:child_process';
 import { tmpdir } from 'node:os';
 
+import { ROOT } from '../root.ts';
+
 /**
- * The environment of every child process. The system directories come first on PATH because
+ * The environment of every child process. PATH starts with a directory that has only the build's `node`,
+ * because the system's may be too old. The system directories follow, because
  * Debian's tools, such as nbdsh, need Debian's Python. NODE_OPTIONS is cleared because it holds
  * Jest's flags. DMIO_CONTROL is removed so that `dmio` does not inherit the user's control socket.
  * The locale is fixed, because tests compare the messages of programs, and because bash prints a
@@ -12,7 +15,7 @@ import { tmpdir } from 'node:os';
  */
 export const CHILD_ENV = {
   ...process.env,
-  PATH: `/usr/sbin:/usr/bin:/sbin:/bin:${process.env['PATH'] ?? ''}`,
+  PATH: `${ROOT}/dist/test/bin:/usr/sbin:/usr/bin:/sbin:/bin:${process.env['PATH'] ?? ''}`,
   NODE_OPTIONS: '',
   DMIO_CONTROL: undefined,
   LC_ALL: 'C.UTF-8',

@@ -1,5 +1,5 @@
-// Runs the arm64 package on Debian 13's Node.js for arm64 and for 32-bit ARM, under QEMU's user-mode
-// emulation. The emulator has no io_uring, so the daemon uses the node engine.
+// Runs the arm64 package on the Node.js of Debian's testing release for arm64 and for 32-bit ARM, under QEMU's
+// user-mode emulation. The emulator has no io_uring, so the daemon uses the node engine.
 import { join } from 'node:path';
 
 import { dmio, isReady, startDaemon } from '../../support/process/programs.ts';
@@ -15,15 +15,19 @@ const DMIOD_ARGS = [
   ...['--state-dir', 'state', '--listen', 'unix:nbd.sock'],
 ];
 
+/** Debian has only Node.js 24 so far. It suffices to test the system calls and the formats of another architecture. */
+const AS_NODE_26 =
+  '--import=data:text/javascript,Object.defineProperty(process.versions,"node",{value:"26.0.0"})';
+
 /** Unpacks the package `nodejs` for a Debian architecture, and returns the command that runs it. */
 async function unpackNode(arch: string, emulator: string): Promise<[string, ...string[]]> {
   const root = join(dir, arch);
   await runOrThrow('mmdebstrap', [
     ...['--quiet', '--variant=extract', `--arch=${arch}`, '--include=nodejs', '--skip=check/qemu'],
     '--setup-hook=mkdir -p "$1/usr/lib" && ln -s usr/lib "$1/lib"',
-    ...['trixie', root, 'deb http://deb.debian.org/debian trixie main'],
+    ...['testing', root, 'deb http://deb.debian.org/debian testing main'],
   ]);
-  return [emulator, '-L', root, join(root, 'usr/bin/node')];
+  return [emulator, '-L', root, join(root, 'usr/bin/node'), AS_NODE_26];
 }
 
 function runQemuIo(...commands: readonly string[]): number | null {

@@ -1,4 +1,4 @@
-// Tests that dpkg can replace Node.js and OpenSSL under a mounted mirror, in a user-mode-linux guest.
+// Tests that dpkg can replace Node.js, which contains OpenSSL, under a mounted mirror, in a user-mode-linux guest.
 import { Guest } from './support/guest.ts';
 import { LOAD_SCRIPT } from './support/load.ts';
 
@@ -15,7 +15,7 @@ const USE_DAEMON = `
   dmio scrub new
   dmio remove new --delete-legs`;
 
-it('keeps serving a busy filesystem while Node.js and OpenSSL are replaced, and restarts with the new files', async () => {
+it('keeps serving a busy filesystem while Node.js is replaced, and restarts with the new one', async () => {
   guest = new Guest('runtime-upgrade');
   const { code, console } = await guest.boot(`${LOAD_SCRIPT}
     (umask 077; echo "carol:$(openssl rand -hex 32)" > /etc/dmiod/keys)
@@ -28,13 +28,11 @@ it('keeps serving a busy filesystem while Node.js and OpenSSL are replaced, and 
     load /mnt/load & fio=$!
     wait_for_writes
     daemon=/proc/$(systemctl show -P MainPID dmiod)
-    dpkg -i /var/cache/runtime/*.deb
-    for file in bin/node libnode libssl; do grep -m 1 "/$file.* (deleted)" $daemon/maps; done
+    dpkg -i /var/cache/runtime/nodejs.deb
+    grep -m 1 '/bin/node.* (deleted)' $daemon/maps
     ${USE_DAEMON}
-    # A library that the old daemon loaded only now could be of an incompatible version.
-    dpkg -L $(ls /var/cache/runtime | cut -d _ -f 1) > /run/new-files
-    grep -o '/.*' $daemon/maps > /run/mapped
-    fails grep -Fxf /run/new-files /run/mapped
+    # Code that the old daemon loaded only now could be of an incompatible version.
+    fails grep -E '/(bin/node|libssl[.so0-9]*)$' $daemon/maps
     wait_for_writes
     # needrestart restarts each service that has a process with replaced files. A restart of these would unmount.
     for unit in dmiod-detach dmiod-attach@data; do [ $(systemctl show -P MainPID $unit) = 0 ]; done

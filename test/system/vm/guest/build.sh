@@ -6,16 +6,16 @@
 #   DIR/newer      a recent kernel, if it can be downloaded
 #   DIR/uml        Debian 12's kernel, which is three times slower, for the tests of that kernel's faults
 #   DIR/root.img   an ext4 root filesystem with systemd, udev, Node.js, LVM, cryptsetup, mdadm, both kernels' modules and
-#                  other tools. Its /var/cache/runtime has the packages of Node.js and OpenSSL, for a reinstallation.
+#                  other tools. Its /var/cache/runtime has the package of Node.js, for a reinstallation.
 #
 # Requires root, mmdebstrap, e2fsprogs, kmod and gcc.
 set -eu
 guest=$(realpath -m "$1")
+checkout=$(realpath "$(dirname "$0")/../../../..")
 work=$guest.new
 rm -rf "$work" && mkdir -p "$work" && cd "$work"
 root=$work/rootfs
-packages=systemd-sysv,systemd-cryptsetup,udev,dbus,kmod,nodejs,e2fsprogs,xfsprogs,btrfs-progs,dosfstools,nbd-client,fio,util-linux,mount,procps,dmsetup,init-system-helpers,psmisc,fdisk,nbdkit,libnbd-bin,openssl,jq,lvm2,cryptsetup,mdadm,initramfs-tools-core,iproute2,sqlite3
-runtime='nodejs libnode115 libuv1t64 libssl3t64 openssl-provider-legacy'
+packages=systemd-sysv,systemd-cryptsetup,udev,dbus,kmod,libatomic1,e2fsprogs,xfsprogs,btrfs-progs,dosfstools,nbd-client,fio,util-linux,mount,procps,dmsetup,init-system-helpers,psmisc,fdisk,nbdkit,libnbd-bin,openssl,jq,lvm2,cryptsetup,mdadm,initramfs-tools-core,iproute2,sqlite3
 mirror=http://deb.debian.org/debian
 # Since 6.16, user-mode-linux can use seccomp instead of ptrace, which is much faster. This kernel comes from Debian's
 # next release. If Debian removes this version, all tests fall back to Debian 12's kernel until these two lines are updated.
@@ -27,10 +27,12 @@ mmdebstrap --quiet --variant=minbase --include=$packages --mode=root \
   --dpkgopt='path-exclude=/usr/share/man/*' --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-exclude=/usr/share/locale/*' \
   --aptopt='Acquire::Languages "none"' --aptopt='Acquire::Retries "5"' \
   --chrooted-customize-hook="mkdir /var/cache/runtime && cd /var/cache/runtime && \
-    apt-get -qq -o APT::Sandbox::User=root download $runtime user-mode-linux/bookworm" \
+    apt-get -qq -o APT::Sandbox::User=root download user-mode-linux/bookworm" \
   trixie "$root" "deb $mirror trixie main" "deb $mirror bookworm main"
 dpkg -x "$root"/var/cache/runtime/user-mode-linux_*.deb uml
 rm "$root"/var/cache/runtime/user-mode-linux_*.deb
+"$checkout/.ci/package-node" "$root/var/cache/runtime/nodejs.deb"
+chroot "$root" dpkg -i /var/cache/runtime/nodejs.deb > /dev/null
 
 # Copies the block device and filesystem modules from the unpacked kernel package in $1 into the guest.
 copy_modules() {

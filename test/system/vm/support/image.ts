@@ -25,12 +25,12 @@ export const PREPARED = join(RUN_DIR, 'prepared.cow');
 export const PACKAGE = join(RUN_DIR, 'dmiod.deb');
 
 /**
- * Returns the image's directory. Its name is a hash of build.sh, so editing that script forces a
- * rebuild.
+ * Returns the image's directory. Its name is a hash of build.sh and of the version of Node.js, so
+ * a change to either forces a rebuild.
  */
 export function imageDir(): string {
-  const hash = createHash('sha256').update(readFileSync(BUILD_SCRIPT)).digest('hex').slice(0, 12);
-  return join(CACHE_DIR, hash);
+  const hash = createHash('sha256').update(readFileSync(BUILD_SCRIPT)).update(process.version);
+  return join(CACHE_DIR, hash.digest('hex').slice(0, 12));
 }
 
 const DAY_MS = 86_400_000;
