@@ -72,6 +72,10 @@ export default defineConfig(
       '@typescript-eslint/require-await': 'off',
       // An implementation of a target or port interface may have nothing to do in some methods.
       '@typescript-eslint/no-empty-function': 'off',
+      // This rule rejects `Promise.withResolvers<void>()`.
+      '@typescript-eslint/no-invalid-void-type': 'off',
+      // A zod transform reports an error by returning `z.NEVER`.
+      '@typescript-eslint/no-unsafe-never': 'off',
     },
   },
   {

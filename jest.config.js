@@ -18,15 +18,13 @@ delete process.env.NODE_EXTRA_CA_CERTS;
 
 // Jest's workers inherit these flags. Each in-process daemon maps 64 MiB, which would otherwise trigger a full garbage
 // collection every time.
-if (Number.parseInt(process.versions.node) >= 24) {
-  process.execArgv.push(
-    '--external-memory-accounted-in-global-limit',
-    '--initial-old-space-size=256',
-    '--min-semi-space-size=32',
-    '--single-threaded-gc',
-    '--no-allocation-site-pretenuring',
-  );
-}
+process.execArgv.push(
+  '--external-memory-accounted-in-global-limit',
+  '--initial-old-space-size=256',
+  '--min-semi-space-size=32',
+  '--single-threaded-gc',
+  '--no-allocation-site-pretenuring',
+);
 
 // For `workerIdleMemoryLimit`, Jest asks even a worker that has just exited for its memory usage, unless Node has already
 // noticed the end of the worker's channel. The question then fails, and Jest prints "Unable to check memory usage".

@@ -17,8 +17,8 @@ try {
   process.stderr.write(`dmiod: ${describeError(error)}\n`);
   process.exit(1);
 }
-// Set the name that `ps`, `top` and `systemctl status` show, because Node.js 24 names its process
-// MainThread.
+// Set the name that `ps`, `top` and `systemctl status` show, because Node.js names its process
+// after its main thread.
 writeFileSync('/proc/self/comm', 'dmiod');
 // Node.js would otherwise open its debugger, through which any local user could run code as the daemon.
 process.on('SIGUSR1', () => undefined);

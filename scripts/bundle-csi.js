@@ -31,7 +31,7 @@ for (const [dir, entry] of Object.entries(ENTRIES)) {
     bundle: true,
     format: 'esm',
     platform: 'node',
-    target: 'node20.19',
+    target: 'node26',
     // V8 keeps the source text in memory, with two bytes per character unless all of it is ASCII.
     minifyWhitespace: true,
     legalComments: 'none',

@@ -28,7 +28,7 @@ const NODE_BUILD_OPTIONS = {
   bundle: true,
   format: 'esm',
   platform: 'node',
-  target: 'node20.19',
+  target: 'node26',
   // These are loaded on demand with `require`: koffi has native code, and pino-pretty is needed
   // only on a terminal.
   external: ['koffi', 'pino-pretty'],

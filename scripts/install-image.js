@@ -1,7 +1,7 @@
 // Usage: install-image.js DIR
 //
 // Installs the files of the container image below DIR: those of the Debian package, the CSI driver,
-// and the licenses of both. kubernetes/Containerfile runs this script.
+// the licenses of both, and the running Node.js. kubernetes/Containerfile runs this script.
 import { execFileSync } from 'node:child_process';
 import { cpSync, mkdirSync, readFileSync, writeFileSync } from 'node:fs';
 import { join, resolve } from 'node:path';
@@ -15,6 +15,7 @@ const runScript = (name, args, env = {}) =>
   });
 
 runScript('install-system.js', ['--package'], { DESTDIR: root });
+cpSync(process.execPath, join(root, 'usr/bin/node'));
 cpSync(join(ROOT, 'dist/csi'), join(root, 'usr/lib/dmiod/csi'), { recursive: true });
 writeFileSync(
   join(root, 'usr/bin/dmiod-csi'),

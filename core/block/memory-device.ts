@@ -22,7 +22,7 @@ export class MemoryDevice implements BlockDevice {
   readonly loop: Loop;
   private readonly chunks = new Map<number, Uint8Array>();
 
-  constructor(loop: Loop, sectors: number, limits: QueueLimits = DEFAULT_LIMITS, name = 'memory') {
+  constructor(loop: Loop, sectors: number, limits = DEFAULT_LIMITS, name = 'memory') {
     assert(Number.isSafeInteger(sectors) && sectors >= 0, 'a memory device without a size');
     this.loop = loop;
     this.sectors = sectors;

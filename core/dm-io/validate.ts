@@ -167,7 +167,7 @@ export function checkPageList(
   }
   const needed = neededSectors * SECTOR_SIZE;
   let bytes = first.page.length - offset;
-  let checkpoint: PageList = first;
+  let checkpoint = first;
   let steps = 0;
   let limit = 2;
   for (let node = first.next; node !== null; node = node.next) {

@@ -134,7 +134,7 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     target: Export,
     arena: Arena,
     stream: SessionStream,
-    negotiated: NegotiatedOptions = DEFAULT_NEGOTIATED,
+    negotiated = DEFAULT_NEGOTIATED,
     onErrorReply: (() => void) | null = null,
   ) {
     this.target = target;

@@ -57,7 +57,7 @@ function getRegionStatus(mirror: MirrorDevice, region: number): number {
  * Returns true if the write-intent bitmap shows that no client has ever written to the regions
  * `first` to `last`, inclusive. Always returns false if the legs are plain images.
  */
-export function isNeverWritten(mirror: MirrorDevice, first: number, last: number = first): boolean {
+export function isNeverWritten(mirror: MirrorDevice, first: number, last = first): boolean {
   for (let region = first; region <= last; region += 1) {
     if (!mirror.dirtyLog.dirtyState.isNeverWritten(region)) return false;
   }

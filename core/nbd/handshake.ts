@@ -137,11 +137,7 @@ export class ServerHandshake<E extends NegotiableExport> {
   private skipText = '';
 
   /** Starts the handshake by writing the server's greeting to `sink`. */
-  constructor(
-    exports: ExportDirectory<E>,
-    sink: ByteSink,
-    policy: ClientPolicy = ALLOW_ALL_POLICY,
-  ) {
+  constructor(exports: ExportDirectory<E>, sink: ByteSink, policy = ALLOW_ALL_POLICY) {
     this.exports = exports;
     this.sink = sink;
     this.policy = policy;

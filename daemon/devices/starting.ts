@@ -17,14 +17,14 @@ export class StartingDevice {
   readonly legs: readonly string[];
   /** Resolves when the device no longer counts as starting, even if it has failed. */
   readonly ended: Promise<void>;
-  end: () => void = () => undefined;
+  readonly end: () => void;
   private readonly record: DeviceRecord | null;
 
   constructor(name: string, legs: readonly string[], record: DeviceRecord | null) {
     this.name = name;
     this.legs = legs;
     this.record = record;
-    this.ended = new Promise((resolve) => (this.end = resolve));
+    ({ promise: this.ended, resolve: this.end } = Promise.withResolvers<void>());
   }
 
   status(): DeviceStatus {

@@ -255,7 +255,7 @@ export class OpenLegs {
   }
 
   /** Opens disks for writing, which must precede their use by a running device. */
-  async allowWrites(paths: readonly string[] = this.openPaths): Promise<void> {
+  async allowWrites(paths = this.openPaths): Promise<void> {
     for (const device of paths.map((path) => this.devices.get(path)))
       if (device instanceof FileDevice) await device.allowWrites();
   }
@@ -421,7 +421,7 @@ export class OpenLegs {
    * check that `--force` overrides, so that no message suggests overwriting a leg that is in use.
    * @throws ControlError with code `busy`
    */
-  checkNotInUse(paths: readonly string[] = this.openPaths): void {
+  checkNotInUse(paths = this.openPaths): void {
     for (const path of paths) {
       const owner = this.getOwner(path);
       if (owner?.isConnected !== true || owner.id === this.writer.id) continue;

@@ -24,11 +24,10 @@ export function checkPlatform(): void {
       `only 64-bit Linux on x86-64 or arm64 is supported, but ${execPath} is built for ${platform} on ${arch}. Use a 64-bit system of either kind`,
     );
   }
-  const [major = 0, minor = 0] = versions.node.split('.').map(Number);
-  if (major < 20 || (major === 20 && minor < 19)) {
+  if (Number.parseInt(versions.node, 10) < 26) {
     throw new ControlError(
       'unsupported',
-      `Node.js 20.19 or later is required, but ${execPath} is version ${versions.node}. Install a newer Node.js`,
+      `Node.js 26 or later is required, but ${execPath} is version ${versions.node}. Install a newer Node.js`,
     );
   }
   if (!WebAssembly.validate(Buffer.from(SIMD_MODULE_HEX, 'hex'))) {

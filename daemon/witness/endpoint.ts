@@ -5,7 +5,7 @@ import type { LookupAddress } from 'node:dns';
 import { Agent as HttpAgent, request, type IncomingMessage } from 'node:http';
 import { Agent as HttpsAgent } from 'node:https';
 import type { LookupFunction } from 'node:net';
-import { createSecureContext, rootCertificates, type SecureContext } from 'node:tls';
+import { createSecureContext, getCACertificates, type SecureContext } from 'node:tls';
 import { gunzipSync } from 'node:zlib';
 import * as z from 'zod';
 
@@ -13,7 +13,6 @@ import { ignore, isOperationalError } from '../../core/base/expected-errors.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { parseJson } from '../../core/control/reply.ts';
 import { describeError, getErrorCode } from '../host/os/system-error.ts';
-import { tryReadFile } from '../host/os/try-read.ts';
 import type { WitnessConfig } from '../nbd/remote/peers.ts';
 import { readCredentialFile, readKeyFile, SECURITY_LEVEL } from '../nbd/tls/credentials.ts';
 
@@ -184,16 +183,9 @@ function loadSecureContext({ caFile, certFile, keyFile }: WitnessConfig): Secure
   return lastContext.context;
 }
 
-/** Node.js 20 does not use the system's authorities by itself, and `ca` replaces those that it does use. */
+/** Node.js does not use the system's authorities by itself, and `ca` replaces those that it does use. */
 function listDefaultAuthorities(): string[] {
-  const files = [
-    process.env['SSL_CERT_FILE'],
-    process.env['NODE_EXTRA_CA_CERTS'],
-    '/etc/ssl/certs/ca-certificates.crt',
-    '/etc/pki/tls/certs/ca-bundle.crt',
-  ];
-  const texts = files.flatMap((file) => (file === undefined ? [] : (tryReadFile(file) ?? [])));
-  return [...rootCertificates, ...texts];
+  return [...getCACertificates('default'), ...getCACertificates('system')];
 }
 
 /** OpenSSL silently accepts a file without any certificate, so this checks the first one. */

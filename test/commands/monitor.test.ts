@@ -80,8 +80,7 @@ it('reports existing problems at startup, and reports recovery across a daemon r
 
 it('formats one mail for a leg failure, with the advice included once', async () => {
   await startMirror();
-  let onListening = (): void => undefined;
-  const listening = new Promise<void>((resolve) => (onListening = resolve));
+  const { promise: listening, resolve: onListening } = Promise.withResolvers<void>();
   const alerts = followAlerts({
     call: (command, args) => {
       // Only the monitor's long poll for new events has `waitMs`, so such a request shows that the

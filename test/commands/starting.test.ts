@@ -34,8 +34,7 @@ afterEach(() => {
  */
 async function restartAndHold(name: string, config?: string): Promise<() => Promise<void>> {
   await stop();
-  let release = (): void => undefined;
-  const released = new Promise<void>((resolve) => (release = resolve));
+  const { promise: released, resolve: release } = Promise.withResolvers<void>();
   let isHeld = false;
   OpenLegs.open = async (paths, options) => {
     if (options.device === name) {

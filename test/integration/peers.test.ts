@@ -1,7 +1,7 @@
 // Tests who may act as a peer, and what a peer may name, with real daemons.
 import { appendFileSync, readdirSync, readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
-import fc from 'fast-check';
+import * as fc from 'fast-check';
 
 import { formatPeerUri, parseNbdUri, type NbdUri } from '../../core/nbd/uri.ts';
 import { ask, decodeAnswer, encodeMessage } from '../../daemon/devices/peers/messages.ts';
@@ -130,7 +130,7 @@ it('answers random requests without an internal error, and keeps the volume inta
     '../x',
     'x'.repeat(127),
   );
-  const cases = fc.sample(fc.tuple(names, requests), {
+  const cases = await fc.sample(fc.tuple(names, requests), {
     seed: SEED,
     numRuns: IS_LONG_RUN ? 5000 : 300,
   });
@@ -155,7 +155,7 @@ it('takes any answer with a missing or random field for a result or an error', a
     fc.constantFrom(...Object.keys(state)),
     fc.option(fc.jsonValue(), { nil: undefined }),
   );
-  for (const [key, value] of fc.sample(changes, { seed: SEED, numRuns: 500 })) {
+  for (const [key, value] of await fc.sample(changes, { seed: SEED, numRuns: 500 })) {
     const bytes = encodeMessage({ result: { state: { ...state, [key]: value } } });
     const answer = decodeAnswer('a', 'identify', bytes);
     const host = 'state' in answer ? answer.state.host : 'refused';

@@ -1,6 +1,6 @@
 // Tests the transfer engine against an in-memory source and target, with interruptions at random
 // points. A device consists of blocks of BLOCK_BYTES, and each block is filled with one byte.
-import fc from 'fast-check';
+import * as fc from 'fast-check';
 
 import type { ByteRange } from '../../core/control/snapshots.ts';
 import {
@@ -97,8 +97,8 @@ class MemoryTarget implements TransferTarget {
 fc.configureGlobal({ seed: SEED });
 const blocks = fc.array(fc.nat(BLOCKS - 1), { maxLength: 20 });
 
-it('computes unions, differences and intersections of ranges', () => {
-  fc.assert(
+it('computes unions, differences and intersections of ranges', async () => {
+  await fc.assert(
     fc.property(blocks, blocks, (a, b) => {
       const [x, y] = [selectBlocks((i) => a.includes(i)), selectBlocks((i) => b.includes(i))];
       expect(unite(x, y)).toEqual(selectBlocks((i) => a.includes(i) || b.includes(i)));
@@ -117,7 +117,7 @@ it('produces an exact copy after interruptions and skipped blocks, even if the s
     maxReads: fc.constantFrom(0, 1, 3, Infinity),
   });
   await fc.assert(
-    fc.asyncProperty(fc.array(round, { minLength: 4, maxLength: 10 }), async (rounds) => {
+    fc.property(fc.array(round, { minLength: 4, maxLength: 10 }), async (rounds) => {
       const target = new MemoryTarget();
       const versions: Version[] = [];
       for (const [i, { lostVersions, written, bad, byte, maxReads }] of rounds.entries()) {

@@ -1,5 +1,4 @@
 // The entry point of `npm run soak -- model`. README.md describes the test.
-import { once } from 'node:events';
 import { mkdtempSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { dirname, join, resolve } from 'node:path';
@@ -108,7 +107,7 @@ for (
     report(run, seed, error);
     if (values.pause) {
       console.log(`Everything in ${run.world.dir} keeps running until you press Ctrl-C.`);
-      await once(process, 'SIGINT');
+      await new Promise((resolve) => process.once('SIGINT', resolve));
     }
   }
   await run.world.close();

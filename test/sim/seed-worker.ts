@@ -13,4 +13,4 @@ for (let seed = firstSeed; seed < end && Date.now() < deadlineMs; seed += step) 
   const { failure } = SCENARIO_KINDS[resolveKind(kind as KindName | 'mix', seed)].run(seed);
   await new Promise((resolve) => process.send?.([seed, failure?.message ?? null], resolve));
 }
-process.disconnect();
+process.disconnect?.();

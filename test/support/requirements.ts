@@ -316,7 +316,7 @@ const TEST_WORDING: PlanWording = { subject: 'The tests need', retryHint: 'run t
 export function planInstall(
   missing: readonly Requirement[],
   isRoot: boolean,
-  { subject, retryHint }: PlanWording = TEST_WORDING,
+  { subject, retryHint } = TEST_WORDING,
 ): InstallPlan {
   if (missing.length === 0) return { kind: 'ready' };
 
@@ -344,7 +344,7 @@ export function planInstall(
  */
 export function ensureRequirements(
   requirements: readonly Requirement[],
-  wording: PlanWording = TEST_WORDING,
+  wording = TEST_WORDING,
 ): boolean {
   const dirs = buildSearchPath(process.env['PATH']);
   const plan = planInstall(findMissing(requirements, dirs), process.getuid?.() === 0, wording);

@@ -78,7 +78,7 @@ export class DirectoryHandle {
   }
 
   /** Opens an existing regular file. The type is checked first, because a FIFO would block. */
-  async openFile(name: string, flags: number = O_RDONLY): Promise<FileHandle> {
+  async openFile(name: string, flags = O_RDONLY): Promise<FileHandle> {
     const entry = await open(this.locate(name), O_PATH | O_NOFOLLOW);
     try {
       if (!(await entry.stat()).isFile()) throw new Error(`${name} is not a regular file`);

@@ -18,7 +18,7 @@ import { Arena, SPARE_SLOT_BYTES } from '../../../core/block/arena.ts';
 import { Loop } from '../../../core/block/loop.ts';
 import type { Export } from '../../../core/export/export.ts';
 import { Session } from '../../../core/export/session.ts';
-import { DEFAULT_NEGOTIATED, type NegotiatedOptions } from '../../../core/nbd/negotiated.ts';
+import { DEFAULT_NEGOTIATED } from '../../../core/nbd/negotiated.ts';
 import { IORING_OP } from '../../host/data-path/abi.ts';
 import type { ClientSocket } from '../../nbd/server/socket-handoff.ts';
 import { UringEngine } from './engine.ts';
@@ -173,7 +173,7 @@ export class DataPlane implements StreamHost<UringStream> {
     target: Export,
     earlyData: Uint8Array,
     onClosed: (failure: string, byRequest: boolean) => void,
-    agreement: NegotiatedOptions = DEFAULT_NEGOTIATED,
+    agreement = DEFAULT_NEGOTIATED,
     onErrorReply: (() => void) | null = null,
   ): UringStream | null {
     const slot = this.freeRecvSlots.pop();

@@ -31,7 +31,7 @@ export class RateLimitedLog implements Log {
   private suppressedCount = 0;
   private isWindowOpen = false;
 
-  constructor(log: Log, schedule: ScheduleTimer = scheduleUnrefTimer) {
+  constructor(log: Log, schedule = scheduleUnrefTimer) {
     this.log = log;
     this.schedule = schedule;
   }

@@ -51,7 +51,7 @@ export function runProgram(
   const stdin = input === undefined ? 'ignore' : 'pipe';
   return new Promise((resolve) => {
     // The streams may be missing, because `spawn` creates none if it runs out of file descriptors.
-    const child: ChildProcess = spawn(program, args, {
+    const child = spawn(program, args, {
       stdio: [stdin, stdout, stderr, ...(fd === undefined ? [] : [fd])],
       env,
     });

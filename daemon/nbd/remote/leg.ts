@@ -60,7 +60,6 @@ import {
   confirmFence,
   countUnfenced,
   listLostSessions,
-  type ConnectionRemnant,
   type LostSession,
   type ObservedClose,
 } from './fence.ts';
@@ -770,7 +769,7 @@ export class RemoteLeg implements BlockDevice {
     const nodeLink = this.localLinks.get(link.slot);
     assert(nodeLink?.link === link, 'lost an unknown connection');
     this.localLinks.delete(link.slot);
-    const remnant: ConnectionRemnant = nodeLink.remnant;
+    const remnant = nodeLink.remnant;
     this.dialer.fence(link.slot, remnant, () => {
       // If the leg was handed off in the meantime, the I/O thread never knew this connection, so
       // just reconnect the slot.

@@ -118,7 +118,7 @@ export class NodeConnection implements SessionStream, ByteSink {
   /** Resolves when the connection has closed, with true if the client sent NBD_CMD_DISC. */
   readonly closed: Promise<boolean>;
 
-  private resolveClosed: (byRequest: boolean) => void = () => undefined;
+  private readonly resolveClosed: (byRequest: boolean) => void;
   private readonly socket: Socket;
   identity: ClientIdentity;
   /** The result of the handshake, or undefined until the client has selected an export. */
@@ -163,9 +163,7 @@ export class NodeConnection implements SessionStream, ByteSink {
     this.peer = peer;
     this.identity = identity;
     this.context = context;
-    this.closed = new Promise((resolve) => {
-      this.resolveClosed = resolve;
-    });
+    ({ promise: this.closed, resolve: this.resolveClosed } = Promise.withResolvers<boolean>());
     this.handshakeTimer = this.startHandshakeTimer();
     this.handshake = new ServerHandshake(context.exports, this, context.rulesFor(this));
     this.attachSocket();

@@ -2,16 +2,10 @@
  * Parses certificates, keys and revocation lists into an SSL_CTX, which all connections with those
  * credentials share. A revocation list can have megabytes, so no connection may cause it to be parsed.
  */
-import tls from 'node:tls';
+import { getCACertificates } from 'node:tls';
 
 import { OPENSSL, openssl, type Pointer } from '../../host/data-path/openssl.ts';
-import {
-  NO_CERTIFICATES,
-  readOptionalPem,
-  SECURITY_LEVEL,
-  tlsConfigError,
-  type Pems,
-} from './credentials.ts';
+import { NO_CERTIFICATES, SECURITY_LEVEL, tlsConfigError, type Pems } from './credentials.ts';
 import { takeError } from './session.ts';
 import { readCertificateValidity, readCrlValidity, type Validity } from './x509.ts';
 
@@ -90,14 +84,10 @@ export function check(result: number): void {
   if (result !== 1) throw tlsConfigError(`cannot set up TLS: ${takeError()}`);
 }
 
-/** Returns the authorities that Node.js trusts. `getCACertificates` exists since Node.js 22.15. */
+/** Returns the authorities that Node.js trusts. */
 export function getDefaultStore(): Pointer<'X509_STORE'> | null {
   if (defaultStore !== null) return defaultStore;
-  const extraFile = process.env['NODE_EXTRA_CA_CERTS'];
-  const pems = (tls as { getCACertificates?: () => string[] }).getCACertificates?.() ?? [
-    ...tls.rootCertificates,
-    extraFile && readOptionalPem(extraFile),
-  ];
+  const pems = getCACertificates();
   const store = openssl().X509_STORE_new();
   forEachPem(pems.join('\n'), 'X509', (x509) => openssl().X509_STORE_add_cert(store, x509));
   defaultStore = store;

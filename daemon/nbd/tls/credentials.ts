@@ -64,7 +64,7 @@ export function loadTlsCredentials(files: TlsFiles): TlsCredentials {
 
 /**
  * OpenSSL's level for 112 bits of security: RSA and DH keys of 2048 bits, elliptic curves of 224 bits,
- * and no SHA-1 signatures. The default is 1 in Node.js 20, and 2 in Node.js 24.
+ * and no SHA-1 signatures. The default depends on how OpenSSL was built.
  */
 export const SECURITY_LEVEL = 2;
 

@@ -34,7 +34,7 @@ export interface GrowConfig {
  * that the new data area covers the old trailers. Also overrides the rates of changes, crashes and
  * restores of a leg from an old image.
  */
-export function genGrowOptions(seed: number, base: SimOptions = genOptions(seed)): SimOptions {
+export function genGrowOptions(seed: number, base = genOptions(seed)): SimOptions {
   const prng = new Prng(seed + 2 ** 52 + 2 ** 26);
   const maxLegSectors =
     computeMinLegSectors(base.sectors, base.regionSectors) + 8 * base.latencyUs.length;

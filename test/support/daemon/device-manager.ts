@@ -44,7 +44,7 @@ const DELAYED_RE_ADD = { isAutomatic: true, delayMs: 3_600_000 };
  */
 export function createDeviceManager(
   store = StateStore.open(createTempDir()),
-  log: Log = SILENT_LOG,
+  log = SILENT_LOG,
 ): DeviceManager {
   const exports = new ExportTable();
   const loop = createNodeLoop();

@@ -40,8 +40,8 @@ export function listShapes(): string[] {
     files.map((file) => join(ROOT, file)),
     {
       strict: true,
-      module: ts.ModuleKind.Node20,
-      lib: ['lib.es2023.d.ts'],
+      module: ts.ModuleKind.NodeNext,
+      lib: ['lib.es2025.d.ts'],
       types: [],
     },
   );

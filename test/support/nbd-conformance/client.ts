@@ -129,7 +129,7 @@ export class ProbeClient {
    */
   static async openAndGreet(
     endpoint: Endpoint,
-    flags: number = CLIENT_FLAG.FIXED_NEWSTYLE | CLIENT_FLAG.NO_ZEROES,
+    flags = CLIENT_FLAG.FIXED_NEWSTYLE | CLIENT_FLAG.NO_ZEROES,
   ): Promise<ProbeClient> {
     const client = await ProbeClient.open(endpoint);
     await client.read(SIZE.GREETING);

@@ -1,11 +1,7 @@
 // Drives the server side of the NBD handshake (ServerHandshake) directly, without a socket, and
 // provides fake exports to negotiate.
 import { ALLOW_ALL_POLICY } from '../../../core/nbd/directory.ts';
-import type {
-  ClientPolicy,
-  ExportDirectory,
-  NegotiableExport,
-} from '../../../core/nbd/directory.ts';
+import type { ExportDirectory, NegotiableExport } from '../../../core/nbd/directory.ts';
 import { ServerHandshake } from '../../../core/nbd/handshake.ts';
 import { CLIENT_FLAG, getConstantName, OPTION, REPLY, SIZE } from '../../../core/nbd/proto.ts';
 import {
@@ -73,7 +69,7 @@ export class HandshakeClient {
    * Starts a server handshake, which sends its greeting at once. `rules` is the server's access
    * policy for this client.
    */
-  constructor(exports: ExportDirectory<NegotiableExport>, rules: ClientPolicy = ALLOW_ALL_POLICY) {
+  constructor(exports: ExportDirectory<NegotiableExport>, rules = ALLOW_ALL_POLICY) {
     const write = (bytes: Uint8Array): void => {
       this.received = concatBytes(this.received, bytes);
     };

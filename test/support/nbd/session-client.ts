@@ -6,7 +6,7 @@
 import type { Arena } from '../../../core/block/arena.ts';
 import type { Export } from '../../../core/export/export.ts';
 import { Session, type SessionStream } from '../../../core/export/session.ts';
-import { DEFAULT_NEGOTIATED, type NegotiatedOptions } from '../../../core/nbd/negotiated.ts';
+import { DEFAULT_NEGOTIATED } from '../../../core/nbd/negotiated.ts';
 import { REPLY_STYLE } from '../../../core/nbd/chunk.ts';
 import { ReplyReader, type ParsedReply } from './reply-reader.ts';
 import { concatBytes } from '../util/hex.ts';
@@ -39,7 +39,7 @@ export class SessionClient implements SessionStream {
   private payloadBytes = 0;
   private readonly reader: ReplyReader;
 
-  constructor(target: Export, arena: Arena, negotiated: NegotiatedOptions = DEFAULT_NEGOTIATED) {
+  constructor(target: Export, arena: Arena, negotiated = DEFAULT_NEGOTIATED) {
     this.arena = arena;
     this.session = new Session(target, arena, this, negotiated);
     this.reader = new ReplyReader(negotiated.style, () =>

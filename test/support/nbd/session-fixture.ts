@@ -7,7 +7,7 @@
 import { Arena, SPARE_SLOT_BYTES } from '../../../core/block/arena.ts';
 import type { Loop } from '../../../core/block/loop.ts';
 import { Export, type ExportOptions } from '../../../core/export/export.ts';
-import { DEFAULT_NEGOTIATED, type NegotiatedOptions } from '../../../core/nbd/negotiated.ts';
+import { DEFAULT_NEGOTIATED } from '../../../core/nbd/negotiated.ts';
 import { NBD_ERROR, getConstantName } from '../../../core/nbd/proto.ts';
 import { createManualLoop, runUntilIdle } from '../fakes/manual-loop.ts';
 import { MemoryDevice, type MemoryDeviceOptions } from '../fakes/memory-device.ts';
@@ -49,7 +49,7 @@ export class SessionFixture {
    * Returns a client with a new session on the export, as if a handshake had produced `negotiated`.
    * The default is a writable connection with simple replies.
    */
-  connect(negotiated: NegotiatedOptions = DEFAULT_NEGOTIATED): SessionClient {
+  connect(negotiated = DEFAULT_NEGOTIATED): SessionClient {
     return new SessionClient(this.target, this.arena, negotiated);
   }
 

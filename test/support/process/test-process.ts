@@ -33,7 +33,7 @@ export class TestProcess {
     dir: string,
     args: readonly string[],
     wrapper: readonly string[] = [],
-    child: ChildProcess = spawnNode(dir, args, wrapper),
+    child = spawnNode(dir, args, wrapper),
   ) {
     this.child = child;
     this.child.stdout?.on('data', (data: Buffer) => (this.stdout += data.toString()));

@@ -60,7 +60,7 @@ const RAMP = ' .:-=+*#@';
 /** Returns the lines of one screen, without colors. */
 const renderFrame = (
   sample: TopModel,
-  view: TopView = INITIAL_VIEW,
+  view = INITIAL_VIEW,
   rows = 12,
   columns = 80,
 ): readonly string[] => renderTopFrame(sample, view, { rows, columns, ramp: RAMP }).map(plainText);

@@ -6,7 +6,6 @@
 import { statSync } from 'node:fs';
 import { stat } from 'node:fs/promises';
 import { connect } from 'node:net';
-import type { Socket } from 'node:net';
 import { join } from 'node:path';
 import { once } from 'node:events';
 import { text } from 'node:stream/consumers';
@@ -77,7 +76,7 @@ afterEach(() => {
 function exchange(chunks: readonly string[], replyCount: number): Promise<string[]> {
   return new Promise((resolve) => {
     let text = '';
-    const socket: Socket = connect(path);
+    const socket = connect(path);
     const done = (): void => {
       socket.destroy();
       resolve(text.split('\n').filter((line) => line !== ''));

@@ -4,7 +4,7 @@
  * for invalid input.
  */
 
-import fc from 'fast-check';
+import * as fc from 'fast-check';
 
 import { decodeUtf8, encodeUtf8 } from '../../../../core/base/utf8.ts';
 import { SEED } from '../../../support/long-run.ts';
@@ -14,8 +14,8 @@ fc.configureGlobal({ seed: SEED });
 describe('UTF-8', () => {
   const strict = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
 
-  it('decodes like a strict TextDecoder, except that NUL is rejected', () => {
-    fc.assert(
+  it('decodes like a strict TextDecoder, except that NUL is rejected', async () => {
+    await fc.assert(
       fc.property(fc.uint8Array({ maxLength: 12 }), (bytes) => {
         let expected: string | undefined;
         try {
@@ -29,8 +29,8 @@ describe('UTF-8', () => {
     );
   });
 
-  it('encodes like TextEncoder, except that a lone surrogate is rejected', () => {
-    fc.assert(
+  it('encodes like TextEncoder, except that a lone surrogate is rejected', async () => {
+    await fc.assert(
       fc.property(fc.string({ unit: 'binary' }), (text) => {
         expect(encodeUtf8(text)).toEqual(new TextEncoder().encode(text));
       }),
