@@ -89,7 +89,7 @@ const CASES = [
   ['memory-direct', 'O_DIRECT disk legs', buildScript('', DISKS)],
 ] as const;
 
-// The daemon's locked code takes 110 MiB of the memory, and about 50 MiB remain for the page cache.
+// The daemon's locked code takes 120 MiB of the memory, and about 40 MiB remain for the page cache.
 it.each(CASES)(
   '%s: writes 448 MB through ext4 on %s with 336 MB of memory, and leaves the legs identical',
   async (name, _, script) => {
