@@ -83,7 +83,7 @@ it('reports an unknown config key with the file, the line and the allowed keys',
 
 it.each([
   [['--bogus'], "unknown option '--bogus'"],
-  [['extra'], 'too many arguments. Expected 0 arguments but got 1.'],
+  [['extra'], 'too many arguments. Expected 0 arguments but got 1: extra.'],
   [
     ['--listen', 'x'],
     "option '--listen <ADDRESS>' argument 'x' is invalid. Expected unix:PATH or tcp:HOST:PORT.",
