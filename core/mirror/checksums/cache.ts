@@ -262,16 +262,16 @@ export class ChecksumCache {
   /**
    * Returns true if a leg other than `source` stores the checksum. The source's own copy counts only if
    * no copy in memory contradicts it, and no other leg is about to answer. Zeros are also confirmed if
-   * another leg has no checksum for them. That the source has none proves nothing, because a disk may have lost
-   * the checksum along with the data.
+   * no leg has a checksum for them. That some legs have none proves nothing, because a disk may have lost it.
    */
   private isWitnessed(block: number, checksum: number, source: Leg): boolean {
     const { prefetcher } = this;
     const unit = blockToUnit(block);
     const prefetched = prefetcher.get(block);
     let isStored = prefetched === checksum;
-    const isUnwritten = prefetched === CHECKSUM.UNKNOWN && checksum === CHECKSUM.ZEROS;
-    if ((isStored || isUnwritten) && prefetcher.isFromOtherLeg(source, unit)) return true;
+    if (isStored && prefetcher.isFromOtherLeg(source, unit)) return true;
+    const isUnwritten = prefetched === CHECKSUM.UNKNOWN && prefetcher.isFromAllLegs(unit);
+    if (isUnwritten && checksum === CHECKSUM.ZEROS) return true;
     let isContradicted = !isStored && prefetched !== null && prefetched !== CHECKSUM.UNKNOWN;
     const load = this.loads.get(unit);
     if (load !== undefined) {

@@ -75,6 +75,11 @@ export class ChecksumPrefetcher {
     return (this.units.getSource(unit) ?? leg.slot) !== leg.slot;
   }
 
+  /** Returns true if the mirror has only two legs, and both have supplied the same copy of the unit. */
+  isFromAllLegs(unit: number): boolean {
+    return this.mirror.legs.length === 2 && this.units.getSource(unit) === TWO_LEGS;
+  }
+
   /**
    * Returns the next leg after `source` that is near it, or else `source` itself. A leg with a vote is
    * preferred, because the checksums of any other may be a copy of those of the source.

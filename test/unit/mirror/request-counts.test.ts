@@ -192,6 +192,13 @@ describe('the checksum cache', () => {
     expect(fixture.submitted.filter(({ area }) => area === 'checksums')).toEqual([]);
   });
 
+  it('serves unwritten blocks in 32 GiB of written regions', () => {
+    const rig = new Rig(32 * 1024, { checksumCache: createUnitCacheMemory(64 * MIB) }).fill();
+    rig.readRandomly(20_000, 16, BLOCK_SECTORS);
+    rig.readRandomly(2000, 16, BLOCK_SECTORS);
+    expect(rig.listBios('checksums').length).toBeLessThan(20);
+  });
+
   it('exposes a write that the leg of the read has dropped', () => {
     const rig = new Rig(256, { readPolicy: { kind: 'prefer', leg: 0 } }).fill();
     const { fixture } = rig;
