@@ -604,8 +604,8 @@ export class Resync {
   /**
    * Writes the bitmaps to the fully resynced legs, flushes them, and then promotes them. The flush
    * comes first because an in-sync leg must hold all flushed data durably (invariant I4). After an
-   * error, or for a leg that has gone out of sync again, the next attempt waits for the retry
-   * timer.
+   * error, or for a leg that has gone out of sync again or lost its checksums, the next attempt waits
+   * for the retry timer.
    */
   private promoteResyncedLegs(): void {
     this.isPromoting = true;
@@ -617,14 +617,14 @@ export class Resync {
     const promote = (errno: number): void => {
       this.isPromoting = false;
       this.inFlight -= 1;
+      this.isPromotionDeferred = errno !== 0;
       for (const { leg, reAddCount } of prepared) {
         if (leg.reAddCount !== reAddCount || leg.membership.phase !== 'resyncing') continue;
-        if (leg.outOfSync.count > 0) {
-          this.deferLegResync(leg);
-        } else if (errno === 0 && (this.mirror.checksums?.isReadyForPromotion(leg) ?? true))
+        if (leg.outOfSync.count > 0) this.deferLegResync(leg);
+        else if (errno === 0 && (this.mirror.checksums?.isReadyForPromotion(leg) ?? true))
           this.mirror.transitions.promoteToInSync(leg);
+        else this.isPromotionDeferred = true;
       }
-      this.isPromotionDeferred = errno !== 0;
       if (this.isPromotionDeferred) this.retryLater();
       this.continueOrPause();
     };

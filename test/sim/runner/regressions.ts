@@ -197,6 +197,8 @@ export const REGRESSIONS: Partial<Record<KindName, Readonly<Record<number, strin
       'S3: a power cut during the scan leaves a checksum on only some legs, and the next scan skips the block',
     '710000455':
       'liveness: a promotion repeats the checksum backfill without a pause while every flush fails',
+    '1400001340':
+      'liveness: the same loop, for a leg that fails every flush but holds the only copy of a region',
     '89763871':
       'I10: the checker itself expects a copy of a block that was lost while the anchor was resyncing',
   },
