@@ -105,12 +105,19 @@ class Scenario {
     // The writeback for a neighbor reads and rewrites the outdated checksum.
     if (!keepsDropping && prng.ratio(1, 2)) this.submit(REQ_OP.WRITE, block ^ 1);
     this.settle();
-    if (prng.ratio(1, 2)) this.restart();
+    const isRestarted = prng.ratio(1, 2);
+    if (isRestarted) this.restart();
 
     this.mayFail = dropped === 'both' && !isFirstWrite && sim.options.legs === 2;
     if (keepsDropping && this.mayFail) this.readAll();
     faults.clear();
     this.touchBlock();
+    if (this.mayFail && !isRestarted) {
+      // The cache may have kept the new checksum, which shows the correct leg. Unless a scrub still finds
+      // a conflict, the block must therefore have been repaired.
+      this.scrub('majority');
+      this.mayFail = this.events.has('legs-conflict');
+    }
     if (this.mayFail) this.resolveConflict(liar);
     this.readAll();
     this.scrub('majority');
