@@ -22,8 +22,11 @@ const AS_NODE_26 =
 /** Unpacks the package `nodejs` for a Debian architecture, and returns the command that runs it. */
 async function unpackNode(arch: string, emulator: string): Promise<[string, ...string[]]> {
   const root = join(dir, arch);
+  // A machine behind a package cache may accept expired indexes, and mmdebstrap does not take that setting by itself.
+  const expiry = await runOrThrow('apt-config', ['dump', 'Acquire::Check-Valid-Until']);
   await runOrThrow('mmdebstrap', [
     ...['--quiet', '--variant=extract', `--arch=${arch}`, '--include=nodejs', '--skip=check/qemu'],
+    ...(expiry === '' ? [] : [`--aptopt=${expiry.trim()}`]),
     '--setup-hook=mkdir -p "$1/usr/lib" && ln -s usr/lib "$1/lib"',
     ...['testing', root, 'deb http://deb.debian.org/debian testing main'],
   ]);

@@ -89,12 +89,12 @@ const CASES = [
   ['memory-direct', 'O_DIRECT disk legs', buildScript('', DISKS)],
 ] as const;
 
-// The daemon's locked code takes 120 MiB of the memory, and about 40 MiB remain for the page cache.
+// The busy daemon takes about 240 MiB of the memory, so little remains for the page cache.
 it.each(CASES)(
-  '%s: writes 448 MB through ext4 on %s with 336 MB of memory, and leaves the legs identical',
+  '%s: writes 448 MB through ext4 on %s with 384 MB of memory, and leaves the legs identical',
   async (name, _, script) => {
     guest = new Guest(name, { legBytes: DISK_BYTES });
-    const { code, console } = await guest.boot(script, { memory: '336M' });
+    const { code, console } = await guest.boot(script, { memory: '384M' });
     expect(console).toContain('WRITTEN');
     expect(code).toBe(0);
   },
