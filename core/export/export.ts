@@ -134,7 +134,7 @@ export class Export implements ServedExport {
    * Called when the shutdown begins, so that the device can stop delaying the requests in flight.
    */
   onShutdown: (() => void) | null = null;
-  /** Returns true if another host has taken over the device, which then fails every request. */
+  /** Returns true if another host has taken over the device, whose mirror then fails every bio. */
   isTakenOver = (): boolean => false;
 
   private readonly ownDescription: string;

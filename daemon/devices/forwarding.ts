@@ -22,6 +22,7 @@ import {
 } from '../../core/handover/rights.ts';
 import { decideContact } from '../../core/handover/rules.ts';
 import { TRANSMISSION_FLAG } from '../../core/nbd/proto.ts';
+import { parsePeerUri } from '../../core/nbd/uri.ts';
 import type { Writer } from '../../core/nbd/writer.ts';
 import { hasTransmissionFlag } from '../../core/remote/capabilities.ts';
 import { OpenLegs } from '../legs/open-legs.ts';
@@ -78,6 +79,19 @@ export function defineForwarder(name: string, state: ServingState): DeviceDefini
     mirrorUuid: null,
     forward: { mirrorUuid, host, holderId, epoch, legs, ...(access && { access }) },
   };
+}
+
+/**
+ * Like `defineForwarder`, for a host that has served the mirror with the writer ID `id`. The writers of that host
+ * are revoked unless the new server has kept their right.
+ */
+export function defineFormerServer(
+  name: string,
+  state: ServingState,
+  id: string,
+): DeviceDefinition {
+  const isListed = state.writers.some((writer) => writer.id === id);
+  return withRevocation(defineForwarder(name, state), !isListed);
 }
 
 function withRevocation(definition: DeviceDefinition, isRevoked: boolean): DeviceDefinition {
@@ -157,6 +171,12 @@ export class Forwarding {
     return forward;
   }
 
+  /** The names of the devices with which this host exports legs of the mirror. */
+  get ownLegs(): string[] {
+    const legs = this.record.legs.flatMap((leg) => parsePeerUri(leg) ?? []);
+    return legs.filter(({ host }) => host === getHostName()).map(({ name }) => name);
+  }
+
   get servingHost(): string {
     return `host ${this.record.host}`;
   }
@@ -233,6 +253,16 @@ export class Forwarding {
     this.wake();
     if (this.host.hasWriters(this.device.name)) return true;
     return new Promise((resolve) => this.waiters.push(resolve));
+  }
+
+  /**
+   * Updates this host's copy of the serving host's state now, instead of at the next poll.
+   * @throws ControlError as `ask` and `learn`
+   */
+  async refresh(): Promise<void> {
+    const { signal } = this.running;
+    const { state } = await ask(this.target, { action: 'identify' }, { signal });
+    if (!signal.aborted) await this.learn(state);
   }
 
   /** Stops using a host that was declared lost, and looks for the new serving host at once. */

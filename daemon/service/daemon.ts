@@ -204,7 +204,7 @@ export class Daemon {
       takeOver: (forwarder, host, epoch) => takeWithWitness(this.services, forwarder, host, epoch),
       isLeaving: () => this.handover.isLeaving,
     });
-    demoteFormerServers(this.manager, (name) => this.attachments.failIo(name), this.running.signal);
+    demoteFormerServers(this.manager, this.handover, this.running.signal);
     const retrying = {
       log,
       retryStart: (name: string) => retryStart(this.manager, name),

@@ -16,7 +16,13 @@ const RESERVED_CLIENT_BYTES = 64 * 1024;
 
 const fileSchema = z.strictObject({
   format: z.literal(1),
-  writers: z.array(z.strictObject({ device: z.string(), client: clientKeySchema })),
+  writers: z.array(
+    z.strictObject({
+      device: z.string(),
+      client: clientKeySchema,
+      hasYielded: z.literal(true).optional(),
+    }),
+  ),
 });
 
 /** Reads and replaces the file. */

@@ -27,8 +27,6 @@ class World {
   private readonly hosts = [new Host(), new Host(), new Host()] as const;
   private server: Host | null = this.hosts[0];
   private grant: { readonly to: Host; readonly writers: readonly Host[] } | null = null;
-  /** A former server that was declared lost. Its legs refuse it, and it waits for its writer to leave. */
-  private readonly fenced = new Set<Host>();
   /** The connections of hosts that were declared lost. */
   private readonly lostLinks = new WeakSet();
   private idleToken = 0;
@@ -114,12 +112,11 @@ class World {
     if (host.writer?.isStale === false) this.limit = 1;
     host.hasWriterLeft ||= host.writer !== null;
     host.writer = null;
-    this.fenced.delete(host);
   };
 
   private readonly open = (host: Host): void => {
     const { server } = this;
-    if (server === null || host === server || host.link !== null || this.fenced.has(host)) return;
+    if (server === null || host === server || host.link !== null) return;
     if (host.hasWriterLeft && host.writer === null) return;
     this.idleToken += 1;
     const access = this.apply(server, host);
@@ -170,7 +167,7 @@ class World {
       this.startServing(grant.to, grant.writers);
       this.counts.moves += 1;
     }
-    if (server === null || host === server || this.fenced.has(host)) return;
+    if (server === null || host === server) return;
     const applicant = { isListed: server.list.has(host), hasWriters: host.writer !== null };
     if (this.rules.decideAccess({ ...applicant, hasRival: false }) === 'revoked') return;
     // The destination closes its connection, and admits no client until it serves.
@@ -190,6 +187,7 @@ class World {
     this.grant = null;
     this.idleToken += 1;
     host.link = null;
+    host.isRevoked = false;
     host.list = new Set(writers.filter((writer) => writer !== host));
   }
 
@@ -201,14 +199,14 @@ class World {
       this.markStale(lost);
       return;
     }
-    const others = this.hosts.filter((host) => host !== lost && !this.fenced.has(host));
+    const others = this.hosts.filter((host) => host !== lost);
     // The model excludes a second loss before the first host has learned of its own.
     const isUnaware = ({ writer, isRevoked, link }: Host): boolean =>
       (writer?.isStale === true && !isRevoked) || (link !== null && this.lostLinks.has(link));
     const taker = others.find(({ writer, isRevoked }) => writer === null || !isRevoked);
     if (taker === undefined || others.some(isUnaware)) return;
     this.markStale(lost);
-    if (lost.writer !== null) this.fenced.add(lost);
+    lost.isRevoked = true;
     this.stopServing();
     // The daemon drops these connections when it learns of the loss.
     for (const host of others) host.link = null;

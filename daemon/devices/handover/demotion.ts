@@ -1,38 +1,36 @@
 /**
- * Turns a failed mirror into a forwarder if a peer serves it with a higher epoch, as after a failover
- * or a grant that this host could not record.
+ * Turns a server into a forwarder once a peer serves its mirror with a higher epoch, as after a failover
+ * or a grant that this host could not record. The mirror has then either stopped, or failed to start.
  *
- * The device stays failed while it has writers on this host. Their caches predate the failover, and a
- * guest may have been started again on the other host, so their writes would corrupt its filesystem.
+ * The forwarder keeps the writer ID of the mirror, so its clients are subject to the ordinary right to write
+ * (core/handover/rights.ts): they continue if the new server lists that ID, and are revoked otherwise.
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { fallBackOn } from '../../../core/base/expected-errors.ts';
 import { parsePeerUri } from '../../../core/nbd/uri.ts';
-import { Device } from '../device.ts';
+import { defineFormerServer } from '../forwarding.ts';
 import type { DeviceManager } from '../manager.ts';
 import { ask, type ServingState } from '../peers/messages.ts';
 import { describeError } from '../../host/os/system-error.ts';
 import { getHostName, listOtherPeers } from '../../nbd/remote/peers.ts';
 import type { DeviceRecord } from '../../state/device-record.ts';
+import type { Handover } from './handover.ts';
 import { startForwarder } from './take.ts';
 
 const RETRY_MS = 2000;
 
-/** Makes the I/O on the /dev/nbdN of a device fail. */
-type FailAttachment = (name: string) => Promise<void>;
-
 /** Watches the devices until `signal` is aborted. */
 export function demoteFormerServers(
   manager: DeviceManager,
-  failAttachment: FailAttachment,
+  handover: Handover,
   signal: AbortSignal,
 ): void {
   const watched = new Set<string>();
   const watch = async (name: string): Promise<void> => {
     watched.add(name);
     while (!signal.aborted && findFailedRecord(manager, name) !== undefined) {
-      await tryDemotion(manager, name, failAttachment).catch((error: unknown) => {
+      await tryDemotion(manager, handover, name).catch((error: unknown) => {
         const why = describeError(error);
         manager.log.warn({ device: name, why }, 'cannot forward to the host that has taken over');
       });
@@ -54,8 +52,8 @@ function findFailedRecord({ devices }: DeviceManager, name: string): DeviceRecor
 
 async function tryDemotion(
   manager: DeviceManager,
+  handover: Handover,
   name: string,
-  failAttachment: FailAttachment,
 ): Promise<void> {
   const isSuccessor = ({ mirrorUuid, epoch }: ServingState): boolean => {
     const record = findFailedRecord(manager, name);
@@ -70,23 +68,12 @@ async function tryDemotion(
   ).catch(fallBackOn((error) => error instanceof AggregateError, null));
   if (server === null || manager.isLocked(name)) return;
   await manager.withNameLock(name, async () => {
-    if (!isSuccessor(server)) return;
-    manager.server.forwarding.forgetForwarders(name);
-    // The kernel waits for a device that has not started, so its filesystem could not even be unmounted.
-    if (manager.isFailed(name)) await failAttachment(name);
-    if (manager.server.clients.describeWriters(name).length > 0) return;
-    const entry = manager.devices.get(name);
-    const record = findFailedRecord(manager, name);
-    // A grant that this host could not record lists the writers that it had. The forwarder gets a new ID.
-    const right = server.writers.find(({ id }) => id === record?.writer?.id);
-    if (right?.host === getHostName())
-      await ask({ host: server.host, name }, { action: 'idle', ...right });
-    if (entry instanceof Device) {
-      const failure = `${server.host} has taken over`;
-      const stopped = manager.stop(entry, failure);
-      await stopped.finally(() => manager.addFailed(name, failure, record ?? null));
-    }
-    await manager.addRunning(await startForwarder(name, server, 'required', manager.context));
+    const writer = findFailedRecord(manager, name)?.writer;
+    if (writer === undefined || !isSuccessor(server)) return;
+    const device = manager.devices.findRunning(name);
+    if (device !== undefined) return handover.demote(device, server);
+    const definition = defineFormerServer(name, server, writer.id);
+    await manager.addRunning(await startForwarder(definition, manager.context, writer));
     manager.publish(name, { kind: 'device-moved', leg: null, role: 'forward', host: server.host });
     await manager.context.store.stateFiles.remove(server.mirrorUuid);
   });

@@ -125,7 +125,7 @@ export function grantMirror(
   });
 }
 
-/** Stops the mirror after `grantMirror`, closes its legs, and returns the forwarder that inherits its clients. */
+/** Stops a mirror that another host now owns, closes its legs, and returns the forwarder that inherits its clients. */
 export async function becomeForwarder(
   device: Device,
   definition: DeviceDefinition,
@@ -135,7 +135,7 @@ export async function becomeForwarder(
   await device.stopLegChanges();
   const errno = await runner.call('stop-mirror', null);
   // The data is durable already. The destination finds what it would find after a crash.
-  if (errno !== 0)
+  if (errno !== 0 && device.state.kind !== 'taken-over')
     log.warn({ device: name, why: errnoName(errno) }, 'the mirror did not stop cleanly');
   // The legs stay claimed, so that they are read-only for other clients until the destination has them.
   await currentLegs.close();

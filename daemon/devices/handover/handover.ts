@@ -18,14 +18,21 @@ import type { MoveReport } from '../../../core/control/status.ts';
 import { mayRelease } from '../../../core/handover/rights.ts';
 import { chooseEpoch, mayGrant } from '../../../core/handover/rules.ts';
 import { HANG_MS } from '../../state/cache.ts';
+import type { DeviceDefinition } from '../../state/device-record.ts';
 import type { PeerSender, HandoverService } from '../../nbd/server/forwarding.ts';
 import { describeError, toErrorInfo } from '../../host/os/system-error.ts';
 import type { ForwarderIdentity } from '../../nbd/server/client.ts';
+import type { HostRight } from '../../nbd/server/client-registry.ts';
 import type { AccessRules } from '../../nbd/server/access.ts';
 import { assembleDevice, type AssembleResult, type OpenedMirror } from '../startup/assemble.ts';
 import type { ForwardingHost } from '../context.ts';
 import { Device } from '../device.ts';
-import { listPortableOptions, type Forwarding } from '../forwarding.ts';
+import {
+  defineFormerServer,
+  defineForwarder,
+  listPortableOptions,
+  type Forwarding,
+} from '../forwarding.ts';
 import { becomeForwarder, grantMirror, listPeerLegs, offerMirror } from './give.ts';
 import { ask, NoAnswerError } from '../peers/messages.ts';
 import type { HostState, ServingState, PeerAnswer, PeerRequest } from '../peers/messages.ts';
@@ -41,6 +48,8 @@ const CHECK_TIMEOUT_MS = 30_000;
 const GIVE_TIMEOUT_MS = 300_000;
 /** How long `dmio attach` waits for the serving host. */
 const ATTACH_TIMEOUT_MS = 10_000;
+/** How long the readers of snapshots get to disconnect from a server that another host has replaced. */
+const SNAPSHOT_DRAIN_MS = 1000;
 /** How long a peer counts as shutting down. After that it is off, or it is back. */
 const PEER_SHUTDOWN_MS = 60_000;
 /** The number of hosts through which `dmio move` follows the mirror. */
@@ -101,7 +110,7 @@ export class Handover implements HandoverService, ForwardingHost {
         `cannot create ${name}: this host already has the mirror as device ${known.name}${remedy}`,
       );
     }
-    return startForwarder(name, state, 'new', context);
+    return startForwarder(defineForwarder(name, state), context);
   }
 
   /**
@@ -287,7 +296,7 @@ export class Handover implements HandoverService, ForwardingHost {
   replaceForwarder(
     device: Device,
     opened: OpenedMirror,
-    writers: HostState['writers'],
+    writers: readonly HostRight[],
   ): Promise<AssembleResult> {
     const { name, forwarding, exported } = device;
     const { clients } = this.manager.server;
@@ -346,8 +355,9 @@ export class Handover implements HandoverService, ForwardingHost {
       case 'identify':
         return { state };
       case 'idle':
+        // The list can have the host under an earlier ID, if that host was lost and has been reinstalled.
         if (mayRelease(this.getIdleToken(device), request.idleToken))
-          server.forwarding.forgetForwarders(name, request.id);
+          server.forwarding.revoke(name, request.host);
         return { state: this.describeState(device) };
       case 'open':
         this.idleTokens.delete(device);
@@ -392,20 +402,46 @@ export class Handover implements HandoverService, ForwardingHost {
     const becomeSource = async (): Promise<Device> => {
       this.checkNotRevoked(name, request);
       const definition = await grantMirror(device, state, request, this.isLeaving, manager.context);
-      // The forwarders resend their waiting requests to the destination, so these must never start.
-      // Their rights stay on the list, because the grant includes them.
-      manager.server.forwarding.dropForwarders(name);
-      const forwarder = await becomeForwarder(device, definition, manager.context);
-      await manager.addRunning(forwarder);
-      manager.publish(name, {
-        kind: 'device-moved',
-        leg: null,
-        role: 'forward',
-        host: request.host,
-      });
-      return forwarder;
+      return this.replaceMirror(device, definition, request.host);
     };
     return manager.withNameLock(name, () => this.switchRole(name, becomeSource));
+  }
+
+  /**
+   * Puts a forwarder to `server` in the place of a mirror which that host has taken over. The clients of
+   * the device stay connected. The caller holds the name lock.
+   */
+  demote(device: Device, server: ServingState): Promise<void> {
+    const { name, exported, recordWriter, currentLegs } = device;
+    return this.switchRole(name, async () => {
+      const { sizeBytes } = exported;
+      const definition = {
+        ...device.definition,
+        ...defineFormerServer(name, server, currentLegs.writer.id),
+      };
+      await this.manager.server.disconnectSnapshots(name, SNAPSHOT_DRAIN_MS);
+      await device.stopLegChanges();
+      // If the record cannot be written, the next daemon cannot start the mirror, and demotes it again.
+      await recordWriter.save({ definition, legs: [] });
+      await this.replaceMirror(device, definition, server.host);
+      if (exported.sizeBytes !== sizeBytes) this.options.onResized(name);
+    });
+  }
+
+  /** Replaces a mirror by the forwarder to `host` that its record already describes. */
+  private async replaceMirror(
+    device: Device,
+    definition: DeviceDefinition,
+    host: string,
+  ): Promise<Device> {
+    const { manager } = this;
+    // The forwarders resend their waiting requests to the new server, so these must never start.
+    // Their rights stay on the list, because a grant includes them.
+    manager.server.forwarding.dropForwarders(device.name);
+    const forwarder = await becomeForwarder(device, definition, manager.context);
+    await manager.addRunning(forwarder);
+    manager.publish(device.name, { kind: 'device-moved', leg: null, role: 'forward', host });
+    return forwarder;
   }
 
   /** @throws ControlError if the device is neither a forwarder nor a working mirror */

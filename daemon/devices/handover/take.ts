@@ -7,12 +7,12 @@ import { describeError } from '../../host/os/system-error.ts';
 import type { ProposedPlan } from '../../engine/running-device/mirror-plan.ts';
 import type { OpenLegs } from '../../legs/open-legs.ts';
 import { createWriter } from '../../legs/writer.ts';
+import type { DeviceDefinition, RecordedWriter } from '../../state/device-record.ts';
 import { listExcludedInputs } from '../start-plan/plan.ts';
 import { openMirror, planPresentLegs, type OpenedMirror } from '../startup/assemble.ts';
 import type { DeviceContext } from '../context.ts';
 import type { Device } from '../device.ts';
-import { defineForwarder, openNoLegs, type Forwarding } from '../forwarding.ts';
-import type { ServingState } from '../peers/messages.ts';
+import { openNoLegs, type Forwarding } from '../forwarding.ts';
 import { activateDevice } from '../startup/activate.ts';
 
 /** Returns the reason why a host whose right to write has been revoked cannot serve the volume. */
@@ -24,15 +24,17 @@ export function createRevokedError(name: string, host: string): ControlError {
   );
 }
 
-/** Starts a device that forwards to `server`. With `required`, its record replaces an existing one. */
+/**
+ * Starts a device that forwards its clients.
+ * @param former the identity of the failed mirror whose record the forwarder replaces, if any
+ */
 export async function startForwarder(
-  name: string,
-  server: ServingState,
-  persistMode: 'new' | 'required',
+  definition: DeviceDefinition,
   context: DeviceContext,
+  former?: RecordedWriter,
 ): Promise<Device> {
-  const definition = defineForwarder(name, server);
-  const legs = await openNoLegs(name, context);
+  const legs = await openNoLegs(definition.name, context, createWriter(former));
+  const persistMode = former === undefined ? 'new' : 'required';
   return activateDevice({ definition, legs, plan: null, persistMode }, context);
 }
 

@@ -272,8 +272,8 @@ class IncomingTransfer {
   }
 
   private withoutClients(action: () => Promise<void>): Promise<void> {
-    return this.manager.withDevice(this.device.name, MAY_MODIFY, (device) => {
-      checkContentReplaceable(this.manager, device, 'overwrite');
+    return this.manager.withDevice(this.device.name, MAY_MODIFY, async (device) => {
+      await prepareToReplaceContent(this.manager, device, 'overwrite');
       return action();
     });
   }
@@ -346,15 +346,15 @@ class IncomingTransfer {
 }
 
 /**
- * Refuses a read-only device, and a device whose users may have cached the present content. The
- * caller holds the name lock.
+ * Refuses a read-only device, and a device whose users may have cached the present content. Like a
+ * new writer, the change ends the right of a lost host's clients. The caller holds the name lock.
  * @param verb completes "cannot ... NAME"
  */
-export function checkContentReplaceable(
+export async function prepareToReplaceContent(
   manager: DeviceManager,
   device: Device,
   verb: string,
-): void {
+): Promise<void> {
   const { name } = device;
   const { owners, clients } = manager.server;
   const attached = manager.options.getAttachedPath(name);
@@ -368,6 +368,8 @@ export function checkContentReplaceable(
   clients.checkNoneExpected(name, `${verb} ${name}`);
   if (device.definition.readOnly)
     throw snapshotError(`${verb} ${name}`, name, { code: 'read-only' });
+  clients.forgetYielded(name);
+  await clients.waitForSave();
 }
 
 /** Returns false if the export still has clients after a few seconds. */

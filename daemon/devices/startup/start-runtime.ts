@@ -30,9 +30,10 @@ export function dryRunBuild(next: BuildPlan, { environment }: DeviceContext): vo
   buildTarget(request, environment);
 }
 
-function toBuildDefinition({ definition, plan }: BuildPlan): BuildDefinition {
+function toBuildDefinition({ definition, legs, plan }: BuildPlan): BuildDefinition {
   const { name, readOnly, spec, options, blockBytes } = definition;
-  return { name, spec, readOnly, options, blockBytes, plan };
+  const { isEpochFixed } = legs.writer;
+  return { name, spec, readOnly, options, blockBytes, isEpochFixed, plan };
 }
 
 type EventHandlers = Pick<BuildRequest, 'onEvent' | 'onSnapshotEvent'>;

@@ -17,7 +17,7 @@ import { RemoteDevice } from '../../../core/remote/device.ts';
 import { Forwarder } from '../../../core/remote/forwarder.ts';
 import type { IoStats } from '../../../core/stats/io-stats.ts';
 import { ControlError } from '../../../core/control/error.ts';
-import { isLegUri } from '../../../core/control/leg-name.ts';
+import { isLegUri, isPeerLeg } from '../../../core/control/leg-name.ts';
 import { resolveLegTimeoutMs } from '../../../core/control/leg-timeout.ts';
 import { assert } from '../../../core/base/assert.ts';
 import { RemoteLeg } from '../../nbd/remote/leg.ts';
@@ -62,6 +62,8 @@ export interface BuildDefinition {
   readonly options: GivenOptions;
   /** The logical block size of a mirror, or undefined to use the largest of its legs. */
   readonly blockBytes?: number | undefined;
+  /** True if a cluster manager has chosen the writer epoch. */
+  readonly isEpochFixed?: true | undefined;
   /** The metadata and leg states with which a mirror starts, or null for other devices. */
   readonly plan: MirrorPlan | null;
 }
@@ -120,6 +122,7 @@ export function buildDevice(
   const clientStats = predecessor?.clientStats ?? createClientStats();
   const onEvent = (event: MirrorEvent): void => {
     request.onEvent(event);
+    if (event.kind === 'device-failed' && !request.isEpochFixed) holdClientsOfVolume(parts);
     if (event.kind === 'resync-finished') {
       confirmObstacles(parts);
       repairStore(parts, event.unreadable);
@@ -165,11 +168,23 @@ export function buildDevice(
   exported.isTakenOver = () => parts.mirror !== null && parts.mirror.takeoverMessage !== null;
   exported.onShutdown = () => {
     parts.mirror?.stopWaitingForLegs();
-    if (parts.forwarder === null) return;
-    parts.forwarder.isClosing = true;
+    if (parts.forwarder !== null) parts.forwarder.isClosing = true;
+    else if (!top.awaitsForwarder) return;
+    top.awaitsForwarder = false;
     top.release();
   };
   return parts;
+}
+
+/**
+ * Makes the requests to a volume that another host has taken over wait, including those that the mirror is
+ * about to fail. They continue when a forwarder has replaced the mirror (daemon/devices/handover/demotion.ts).
+ */
+function holdClientsOfVolume({ mirror, top, exported }: BuiltDevice): void {
+  if (mirror?.peerLossGate.policy !== 'wait-for-fence' || exported.isShuttingDown) return;
+  if (!mirror.legs.every(({ name }) => isPeerLeg(name))) return;
+  top.awaitsForwarder = true;
+  top.hold();
 }
 
 function chooseStoreStart(plan: MirrorPlan | null): StoreStart {

@@ -3,6 +3,7 @@
  * outlive the move, and the clients' requests wait in them as during a suspension.
  *
  * The source calls `hold-clients`, `suspend`, and then either `release-clients` or `stop-mirror`.
+ * A server that another host has replaced calls only `stop-mirror`.
  * On both hosts, `Runner.replace` finally puts the new device under the export.
  */
 import { assert } from '../../../core/base/assert.ts';
@@ -51,17 +52,20 @@ export const HANDOVER_CALLS = {
     top.release();
     reply.done(null);
   }),
-  /** Stops a mirror whose clients are held. Replies with 0 or an errno when the legs may be closed. */
+  /** Holds the clients, and stops the mirror. Replies with 0 or an errno when the legs may be closed. */
   'stop-mirror': defineCall<null, number>((parts, _, reply) => {
+    const { top, suspendable } = parts;
     const mirror = requireMirror(parts);
     const finish = (errno: number): void => {
       if (mirror.hasAbandonedIo()) mirror.clock.after(POLL_MS, () => finish(errno));
       else reply.done(errno);
     };
+    top.hold();
     mirror.stopWaitingForLegs();
     // The snapshot layer needs I/O in order to close.
-    resume(parts.suspendable);
-    parts.top.close(() => mirror.lifecycle.stop(finish));
+    if (suspendable.isSuspended) resume(suspendable);
+    // After a takeover, bios of the clients can still be in flight.
+    top.close(() => suspendable.suspendIo({ complete: () => mirror.lifecycle.stop(finish) }));
   }),
   'forward-progress': defineCall<null, { replies: number; isAwaitingReply: boolean }>(
     ({ forwarder }, _, reply) => {

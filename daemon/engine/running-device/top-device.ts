@@ -72,6 +72,8 @@ export class TopDevice implements BlockDevice {
   private storeStart: StoreStart;
   /** The bios that wait for `release`, or null while bios pass. */
   private held: Bio[] | null;
+  /** While true, `release` does nothing. Set for a volume that another host has taken over. */
+  awaitsForwarder = false;
   /** True until the store that the device had at its start has been loaded, or has failed to load. */
   isLoading: boolean;
   /** The callbacks that wait for the layer to be loaded or formatted, or null if neither runs. */
@@ -109,6 +111,7 @@ export class TopDevice implements BlockDevice {
     this.layer = null;
     this.failure = null;
     this.droppedCount = 0;
+    this.awaitsForwarder = false;
     this.hold();
     return this;
   }
@@ -277,6 +280,7 @@ export class TopDevice implements BlockDevice {
   }
 
   release(): void {
+    if (this.awaitsForwarder) return;
     const { held } = this;
     this.held = null;
     for (const bio of held ?? []) this.submit(bio);

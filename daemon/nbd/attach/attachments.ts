@@ -367,14 +367,6 @@ export class Attachments {
     for (const attached of this.listWithSnapshots(name)) await this.detachByForce(attached);
   }
 
-  /** Detaches a device that will never start again, so that its queued I/O fails. The status then shows I/O errors. */
-  async failIo(name: string): Promise<void> {
-    const attached = this.find(name)?.attached;
-    if (attached === undefined) return;
-    this.ioErrors.recordFailure(attached);
-    await this.detachByForce(attached);
-  }
-
   private async detachByForce(attached: AttachedDevice): Promise<void> {
     await this.disconnect(attached);
     await withdrawAttachment(attached);

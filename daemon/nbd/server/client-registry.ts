@@ -47,6 +47,8 @@ const REQUIRED_SAVE_WAIT_MS = 30_000;
 export interface StoredWriter {
   readonly device: string;
   readonly client: ClientKey;
+  /** Set for a forwarder whose host has shut down or is silent. The next new writer takes its place. */
+  readonly hasYielded?: true | undefined;
 }
 
 /** Passes the writers of all devices on to the next daemon. */
@@ -61,10 +63,11 @@ export interface WriterStore {
 
 type Host = NonNullable<ClientKey['forwarder']>;
 
+/** The right of another host to write. */
+export type HostRight = Host & Pick<StoredWriter, 'hasYielded'>;
+
 interface Writer extends StoredWriter {
   readonly connections: Set<NodeConnection>;
-  /** True for a forwarder whose host has shut down. The next new writer takes its place. Not stored. */
-  hasYielded?: boolean;
 }
 
 export interface ClientRegistryOptions {
@@ -136,14 +139,14 @@ export class ClientRegistry {
   }
 
   /** Gives exactly these hosts the right to write, until they report that they have no clients. */
-  expectForwarders(name: string, hosts: readonly Host[]): Promise<void> {
+  expectForwarders(name: string, hosts: readonly HostRight[]): Promise<void> {
     this.forgetForwarders(name);
-    const added = hosts.map((host) => {
+    const added = hosts.map(({ hasYielded, ...host }) => {
       const client = createClientKey({
         ...INTERNAL_CLIENT,
         forwarder: { ...host, hasWriters: true },
       });
-      return { device: name, client, connections: new Set<NodeConnection>() };
+      return { device: name, client, hasYielded, connections: new Set<NodeConnection>() };
     });
     if (added.length > 0) this.replaceWriters([...this.writers, ...added]);
     return this.waitForSave();
@@ -156,15 +159,19 @@ export class ClientRegistry {
 
   onYield(name: string, id: string): void {
     const writer = this.listWriters(name).find(({ client }) => client.forwarder?.id === id);
-    if (writer !== undefined) writer.hasYielded = true;
+    if (writer !== undefined && !writer.hasYielded) this.setYielded(writer, true);
   }
 
-  private forgetYielded(name: string): void {
+  private setYielded(writer: Writer, hasYielded: Writer['hasYielded']): void {
+    this.replaceWriters(this.writers.map((one) => (one === writer ? { ...one, hasYielded } : one)));
+  }
+
+  /** Ends the right of the forwarders that have yielded. Call this before anything else changes the content. */
+  forgetYielded(name: string): void {
     const remaining = this.writers.filter(
       ({ device, hasYielded }) => device !== name || !hasYielded,
     );
-    if (this.options.isExclusive(name) && remaining.length < this.writers.length)
-      this.replaceWriters(remaining);
+    if (remaining.length < this.writers.length) this.replaceWriters(remaining);
   }
 
   forgetForwarders(name: string, id?: string): void {
@@ -206,7 +213,7 @@ export class ClientRegistry {
     const known = this.findWriter(name, client);
     if (known !== undefined) {
       known.connections.add(connection);
-      known.hasYielded = false;
+      if (known.hasYielded) this.setYielded(known, undefined);
       return undefined;
     }
     this.forgetYielded(name);
@@ -238,8 +245,10 @@ export class ClientRegistry {
       );
     }
     const attempt = { name };
-    if (isNew) this.admissions.delete(name);
-    this.forgetYielded(name);
+    if (isNew) {
+      this.admissions.delete(name);
+      this.forgetYielded(name);
+    }
     this.attaching.add(attempt);
     return attach().finally(() => this.attaching.delete(attempt));
   }
@@ -252,7 +261,7 @@ export class ClientRegistry {
    */
   admitOne(name: string): void {
     if (!this.options.isExclusive(name)) return;
-    const writers = this.describeWriters(name);
+    const writers = this.describeUnyielded(name);
     if (writers.length > 1) {
       throw new ControlError(
         'busy',
@@ -278,13 +287,12 @@ export class ClientRegistry {
   /** Returns the time that is left of an unused `admitOne`, or 0. */
   getAdmissionMs(name: string): number {
     const admission = this.admissions.get(name);
-    if (admission?.writer !== this.describeWriters(name).join()) return 0;
+    if (admission?.writer !== this.describeUnyielded(name).join()) return 0;
     return Math.max(0, Math.ceil(admission.endsMs - performance.now()));
   }
 
   describeWriters(name: string): readonly string[] {
-    const clients = this.listWriters(name).map(({ client }) => describeClient(client));
-    return [this.findAttachment(name) ?? [], clients].flat();
+    return this.describe(name, this.listWriters(name));
   }
 
   listExpected(name: string): readonly ClientStatus[] {
@@ -308,12 +316,12 @@ export class ClientRegistry {
   }
 
   /**
-   * Refuses an action that would pull the device or its content from under an expected writer.
+   * Refuses an action that would pull the device or its content from under an expected writer that has not yielded.
    * @param action completes "cannot ..."
    * @throws ControlError with code `busy`
    */
   checkNoneExpected(name: string, action: string): void {
-    const first = this.listWriters(name).find(({ connections }) =>
+    const first = this.listUnyielded(name).find(({ connections }) =>
       [...connections].every(({ isEndedByServer }) => isEndedByServer),
     );
     if (first === undefined) return;
@@ -366,10 +374,22 @@ export class ClientRegistry {
   }
 
   private listRivals(name: string): readonly string[] {
-    const yielded = this.listWriters(name).filter(({ hasYielded }) => hasYielded);
-    const absent = yielded.map(({ client }) => describeClient(client));
-    const writers = this.describeWriters(name).filter((writer) => !absent.includes(writer));
+    const writers = this.describeUnyielded(name);
     return writers.length === 1 && this.getAdmissionMs(name) > 0 ? [] : writers;
+  }
+
+  private describeUnyielded(name: string): readonly string[] {
+    return this.describe(name, this.listUnyielded(name));
+  }
+
+  private listUnyielded(name: string): readonly Writer[] {
+    return this.listWriters(name).filter(({ hasYielded }) => !hasYielded);
+  }
+
+  /** Returns the names of the device's attachment, if it has one, and of `writers`. */
+  private describe(name: string, writers: readonly Writer[]): readonly string[] {
+    const clients = writers.map(({ client }) => describeClient(client));
+    return [this.findAttachment(name) ?? [], clients].flat();
   }
 
   private findAttachment(name: string): string | undefined {
@@ -404,7 +424,7 @@ export class ClientRegistry {
   }
 
   private listStoredWriters(): readonly StoredWriter[] {
-    return this.writers.map(({ device, client }) => ({ device, client }));
+    return this.writers.map(({ connections: _, ...stored }) => stored);
   }
 }
 

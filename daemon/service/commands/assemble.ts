@@ -22,8 +22,10 @@ import {
   selectStates,
   type HostState,
 } from '../../devices/peers/messages.ts';
+import { FLUSH_COMMAND } from '../../legs/proxy-device.ts';
 import { createWriter } from '../../legs/writer.ts';
 import { getHostName, listOtherPeers } from '../../nbd/remote/peers.ts';
+import type { HostRight } from '../../nbd/server/client-registry.ts';
 import { checkAbsolutePath } from './create.ts';
 import type { Call, Services } from './handler.ts';
 import { listPortableOptions, type Forwarding } from '../../devices/forwarding.ts';
@@ -140,12 +142,8 @@ export function takeFromLostHost(
 ): Promise<Device> {
   const { forwarding } = forwarder;
   assert(forwarding !== null, 'only a forwarder can take over');
-  const ownLegs = forwarding.record.legs
-    .flatMap((leg) => parsePeerUri(leg) ?? [])
-    .filter((leg) => leg.host === getHostName())
-    .map(({ name }) => name);
   const ousted = minEpoch === undefined ? undefined : { host, minEpoch };
-  return services.manager.server.owners.withHostLockedOut(ownLegs, host, () =>
+  return services.manager.server.owners.withHostLockedOut(forwarding.ownLegs, host, () =>
     inspectAndTake(services, forwarder, forwarding, ousted),
   );
 }
@@ -158,7 +156,7 @@ async function inspectAndTake(
   ousted: { readonly host: string; readonly minEpoch: number } | undefined,
 ): Promise<Device> {
   const { name } = forwarder;
-  const { legs, mirrorUuid, epoch } = forwarding.record;
+  const { legs, mirrorUuid, epoch, holderId } = forwarding.record;
   if (legs.length === 0) throw new ControlError('bad-leg', `its legs are not on peers`);
   // The lost host may have claimed its own leg with a granted epoch that the other legs have not seen.
   const created = createWriter();
@@ -174,11 +172,27 @@ async function inspectAndTake(
   try {
     if (opened.plan.assembly.authoritative.mirrorUuid !== mirrorUuid)
       throw new ControlError('bad-leg', `${legs.join(' and ')} now belong to another mirror`);
-    return (await replaceForwarder(services, forwarder, opened, null, await survey)).device;
+    const writers: HostRight[] = await survey;
+    // Unlike an operator, the witness does not know that the host is off, so a guest may be waiting there.
+    if (ousted !== undefined && (await flushOwnLegs(services.manager, forwarding)))
+      writers.push({ id: holderId, host: ousted.host, hasYielded: true });
+    return (await replaceForwarder(services, forwarder, opened, null, writers)).device;
   } catch (error) {
     await opened.legs.close();
     throw error;
   }
+}
+
+/**
+ * Makes the writes durable that the lost server has acknowledged, and returns false if that fails. A guest of
+ * that host may continue only afterward, because a forwarder completes a FLUSH without asking the server.
+ */
+async function flushOwnLegs({ devices }: DeviceManager, { ownLegs }: Forwarding): Promise<boolean> {
+  const exports = ownLegs.flatMap((name) => devices.findRunning(name) ?? []);
+  const results = await Promise.all(
+    exports.map(({ runner }) => runner.call('block', FLUSH_COMMAND)),
+  );
+  return results.every(({ errno }) => errno === 0);
 }
 
 /**
@@ -225,7 +239,7 @@ async function replaceForwarder(
   forwarder: Device,
   opened: OpenedMirror,
   requestedName: string | null,
-  writers: HostState['writers'],
+  writers: readonly HostRight[],
 ): Promise<AssembleResult> {
   const { name } = forwarder;
   if ((requestedName ?? name) !== name || opened.options.readOnly === true) {

@@ -12,7 +12,7 @@ import {
   createSnapshotGroup,
   previewSnapshot,
 } from '../../devices/snapshots/create.ts';
-import { checkContentReplaceable } from '../../devices/snapshots/incoming.ts';
+import { prepareToReplaceContent } from '../../devices/snapshots/incoming.ts';
 import type { Handlers } from './handler.ts';
 import { relayCommand } from './relay.ts';
 import { growStore } from '../../devices/resize/auto-grow.ts';
@@ -65,7 +65,7 @@ export const SNAPSHOT_HANDLERS = {
     { name, snapshot: ref, acceptDataLoss = false },
     { manager, device },
   ) => {
-    checkContentReplaceable(manager, device, 'roll back');
+    await prepareToReplaceContent(manager, device, 'roll back');
     const rollBack = () => device.runner.call('snapshot-rollback', { ref, acceptDataLoss });
     // The later snapshots may need a larger store to preserve what the rollback overwrites.
     const { checkpoint, unreadable } = await rollBack().catch(async (error: unknown) => {
