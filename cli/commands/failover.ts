@@ -21,13 +21,14 @@ export function addFailover(program: Command): void {
         are outdated, continues with the others, and then exits with status 5. You can repeat it.
         When HOST returns, its legs are resynced automatically.
 
-        After a boot, a volume that has not been connected to HOST since then is refused too, because HOST
-        may have continued alone meanwhile.
+        If a witness answers, its record says whether a remaining leg is in sync, and the command prints
+        the time of that record. Without a record, a volume that has not been connected to HOST since the
+        boot is refused, because HOST may have continued alone meanwhile.
       `),
     )
     .argument('<HOST>', 'name of the lost host in [peers]')
     .argument('[NAME]', 'continue only this volume')
-    .option('--accept-data-loss', 'continue after a boot, although HOST may have newer data');
+    .option('--accept-data-loss', 'continue although HOST may have newer data');
   withExample(command, 'dmio failover node-a');
   command.action(async (host: string, volume: string | undefined) => {
     const { acceptDataLoss } = command.opts<{ acceptDataLoss?: boolean }>();

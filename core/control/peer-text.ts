@@ -21,7 +21,7 @@ export interface PeerFacts {
   readonly split: { readonly other: string; readonly self: string } | null;
   /** On a forwarding host, false if no remaining host has a leg from which the mirror could start. */
   readonly hasUsableLeg: boolean;
-  /** The name of the volume, if the remaining hosts have booted since they last reached the silent ones. */
+  /** The name of the volume, if the remaining hosts cannot rule out that the silent ones have continued alone. */
   readonly doubtedVolume: string | null;
   /** On a forwarding host, true if the serving host answers now, but did not at the last attempt to connect. */
   readonly isServerBack: boolean;
@@ -49,8 +49,14 @@ export function describeSilence(hosts: readonly string[], { silentHosts }: PeerF
 /** Explains why the volume `name` cannot continue without `hosts` unless the operator accepts a loss. */
 export function adviseOnDoubt(name: string, hosts: readonly string[]): Advice {
   const lost = `host ${hosts.join(' and host ')}`;
+  const reason = `${lost} may have newer data, because ${name} has not been connected to it since the boot`;
+  return adviseOnNewerData(name, hosts, reason);
+}
+
+/** Continues `reason`, which says why only `hosts` may have the latest writes, with the two ways to go on. */
+export function adviseOnNewerData(name: string, hosts: readonly string[], reason: string): Advice {
   return advise(
-    `${lost} may have newer data, because ${name} has not been connected to it since the boot. Bring it back`,
+    `${reason}. Bring it back`,
     'If it is permanently lost, and you accept the loss of any writes that only it has',
     hosts
       .map((host) => `dmio failover ${host} ${shellQuote(name)} --accept-data-loss`)

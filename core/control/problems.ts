@@ -72,12 +72,16 @@ const PROBLEMS = {
   'taken-over': {
     code: 'taken-over',
     health: 'FAILED',
-    advise: (name, { message, hasPeers }: Text & { readonly hasPeers?: boolean }) => {
-      const text = `${message}. Stop the clients on this host, and run "dmio detach" if the device is attached. If a peer serves the mirror, the device then forwards to it`;
-      return hasPeers === true
-        ? advise(text, 'To list the clients', shell`dmio clients ${name}`)
-        : advise(text, 'Otherwise', shell`dmio remove ${name}`);
-    },
+    advise: (name, { message, hasPeers }: Text & { readonly hasPeers?: boolean }) =>
+      hasPeers === true
+        ? advise(
+            `${message}. This host forwards its clients as soon as it reaches a peer that serves the mirror`,
+          )
+        : advise(
+            `${message}. Stop the clients on this host, and run "dmio detach" if the device is attached`,
+            'Then',
+            shell`dmio remove ${name}`,
+          ),
   },
   'start-found-split-brain': {
     code: 'split-brain',
@@ -673,6 +677,12 @@ const PROBLEMS = {
     health: 'ATTENTION',
     advise: (_, { host, detail }: Record<'host' | 'detail', string>) =>
       advise(`host ${host} cannot fail over automatically: ${detail}`),
+  },
+  'no-takeover': {
+    code: 'witness',
+    health: 'ATTENTION',
+    advise: (_, { detail }: { readonly detail: string }) =>
+      advise(`no other host can take the volume over automatically, because ${detail}`),
   },
   'witness-member-unusable': {
     code: 'witness',

@@ -78,7 +78,7 @@ const recordSchema = z.object({
   primary: text,
   epoch: z.int().nonnegative(),
   inSync: z.array(text).max(64),
-  /** Grows with every write, even across a restore. */
+  /** The time of the write in milliseconds since 1970, but always above the last value seen, even across a restore. */
   serial: z.int().nonnegative(),
   /** The `createRevision` and `writeCount` that the key has while this value is the original one. */
   seal: z.string(),
@@ -87,6 +87,12 @@ const recordSchema = z.object({
 });
 export type WitnessRecord = z.infer<typeof recordSchema>;
 type RecordContent = Omit<WitnessRecord, 'format' | 'serial' | 'seal'>;
+
+/** The host that last served the mirror as far as a forwarding host knows, and its epoch. */
+interface Server {
+  readonly host: string;
+  readonly epoch: number;
+}
 
 /** A record as one member has just returned it. */
 interface Reading {
@@ -108,7 +114,9 @@ const PROTOCOL = new FailoverProtocol<Entry>({
 export class VolumeWitness {
   /** The highest `serial` that this host has read or written. */
   seenSerial = 0;
-  readonly key: string;
+  /** The record that the last read has found, whether it has a vote or not. Null if it is known to be an old copy. */
+  lastRecord: WitnessRecord | null = null;
+  private readonly key: string;
   private readonly ports: WitnessPorts;
   /** The epoch of the local mirror at its last agreement. */
   private agreedEpoch: number | null = null;
@@ -187,34 +195,48 @@ export class VolumeWitness {
   /**
    * Makes this forwarding host the primary in place of `lost.host`, and starts the mirror. The mirror then waits
    * for the legs of that host, until `continueWithoutLegs`.
-   * @param lost the host that last served the mirror as far as this host knows, and its epoch
    * @throws ControlError with the reason why the witness does not allow that, or why the mirror does not start
    */
-  async takeOver(lost: { readonly host: string; readonly epoch: number }): Promise<void> {
-    const { node } = this.ports;
+  async takeOver(lost: Server): Promise<void> {
     const minEpoch = Math.max(this.ports.nowMs(), lost.epoch + 1);
     await PROTOCOL.takeOver(this.createProtocolPorts(), minEpoch, (entry) => {
-      const { primary, epoch } = entry.status;
-      if (epoch > lost.epoch && primary !== lost.host && primary !== node)
-        throw createDeposedError(entry);
-      this.checkHasListedLeg(entry);
+      this.checkMayReplace(entry, lost);
       return {};
     });
   }
 
-  /** Returns the record, whether it has a vote or not, unless this host has seen a later one. */
-  async peek(): Promise<WitnessRecord | null> {
-    const { record, isSuperseded } = await this.read();
-    return isSuperseded ? null : record;
+  /**
+   * Checks that the witness would now allow `takeOver`.
+   * @throws ControlError with the reason why it would not
+   */
+  async checkTakeover(server: Server): Promise<void> {
+    this.checkMayReplace(this.toEntry(await this.read()), server);
   }
 
-  /** Ends the vote of a record that names this host as the primary. With `deletes`, the key goes too. */
-  async withdraw({ deletes = false } = {}): Promise<void> {
+  /** Reads the record, and returns `lastRecord`. */
+  async peek(): Promise<WitnessRecord | null> {
+    await this.read();
+    return this.lastRecord;
+  }
+
+  /** Ends the vote of a record that names this host as the primary. */
+  async withdraw(): Promise<void> {
     const reading = await this.read();
-    const { member, stored, record } = reading;
-    if (record?.primary !== this.ports.node) return;
-    if (deletes) await member.swap(this.key, stored.version, null);
-    else await this.write(reading, { ...record, hostRuns: {} });
+    const { record } = reading;
+    if (record?.primary === this.ports.node) await this.write(reading, { ...record, hostRuns: {} });
+  }
+
+  /** Deletes a record that names this primary, unless the record changes meanwhile. */
+  async deleteRecordOf(primary: string): Promise<void> {
+    const { member, stored, record } = await this.read();
+    if (record?.primary === primary) await member.swap(this.key, stored.version, null);
+  }
+
+  private checkMayReplace(entry: Entry, server: Server): void {
+    const { primary, epoch } = entry.status;
+    if (epoch > server.epoch && primary !== server.host && primary !== this.ports.node)
+      throw createDeposedError(entry);
+    this.checkHasListedLeg(entry);
   }
 
   private checkMayAdopt(entry: Entry, epoch: number): void {
@@ -245,11 +267,11 @@ export class VolumeWitness {
   }
 
   /** Returns why the record has no vote for this host, or null if it has one. */
-  private findDoubt({ member, stored, record, isSuperseded }: Reading): string | null {
+  private findDoubt(reading: Reading): string | null {
+    const { member, record } = reading;
     const { node } = this.ports;
     if (record === null) return 'it has no record of the volume';
-    if (isSuperseded || record.seal !== `${stored.createRevision}/${stored.writeCount}`)
-      return 'its record of the volume may be an old copy';
+    if (isOldCopy(reading)) return 'its record of the volume may be an old copy';
     if (!record.witnessRuns.includes(member.run))
       return 'it has restarted since the hosts last agreed, perhaps from a backup';
     if (Object.keys(record.hostRuns).length === 0)
@@ -320,8 +342,19 @@ export class VolumeWitness {
     assert(next.inSync.length > 0, 'failover rule 3: the record lists no leg');
   }
 
-  /** Reads the record from the first member that answers, and prefers a member that the record names. */
   private async read(): Promise<Reading> {
+    try {
+      const reading = await this.readFromAnyMember();
+      this.lastRecord = isOldCopy(reading) ? null : reading.record;
+      return reading;
+    } catch (error) {
+      this.lastRecord = null;
+      throw error;
+    }
+  }
+
+  /** Reads the record from the first member that answers, and prefers a member that the record names. */
+  private async readFromAnyMember(): Promise<Reading> {
     const members = this.ports.listMembers();
     const first = await this.readFrom(members);
     const named = members.filter(({ run }) => first.record?.witnessRuns.includes(run));
@@ -354,6 +387,10 @@ export class VolumeWitness {
     if (isWritten) this.seenSerial = Math.max(this.seenSerial, serial);
     return isWritten;
   }
+}
+
+function isOldCopy({ stored, record, isSuperseded }: Reading): boolean {
+  return isSuperseded || record?.seal !== `${stored.createRevision}/${stored.writeCount}`;
 }
 
 /** Returns the legs that a record of this mirror lists, in sorted order. */

@@ -24,7 +24,7 @@ const AGENT_OPTIONS = { keepAlive: true, maxSockets: 16, timeout: 15_000 };
 
 const REMEDIES = {
   unreachable: 'Check the address in [peers] witness, and that etcd is running there',
-  unhealthy: 'Check etcd with: etcdctl endpoint health; etcdctl alarm list',
+  unhealthy: 'Check the log of etcd, and the free space on its disk',
   restarted: 'No action is needed unless this repeats',
   'bad-file': 'Correct the file, or its name in [peers]',
   'server-certificate':

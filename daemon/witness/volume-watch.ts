@@ -2,11 +2,11 @@
  * Decides when one volume uses the witness. core/failover/witness.ts has the steps themselves.
  *
  * When the link fails, both hosts ask the witness, and the first one wins. The delays below let that be
- * the host with the writer, because a guest on the other host cannot continue.
+ * the host with the writer, because a guest on the other host has to wait until the link is back.
  */
 import { ignore } from '../../core/base/expected-errors.ts';
 import { ControlError, isControlError } from '../../core/control/error.ts';
-import { findPeerHost, listPeerHosts } from '../../core/control/leg-name.ts';
+import { findPeerHost, isPeerLeg, listPeerHosts } from '../../core/control/leg-name.ts';
 import type { Mirror } from '../../core/failover/protocol.ts';
 import {
   listInSyncLegs,
@@ -22,6 +22,7 @@ import type { Device } from '../devices/device.ts';
 import type { Forwarding } from '../devices/forwarding.ts';
 import { createRevokedError } from '../devices/handover/take.ts';
 import type { DeviceManager } from '../devices/manager.ts';
+import { isLegUsable } from '../devices/peers/facts.ts';
 import { ask } from '../devices/peers/messages.ts';
 import type { Heartbeats } from './heartbeats.ts';
 
@@ -50,13 +51,19 @@ export interface WatchContext {
   isLeaving(): boolean;
 }
 
+/** Returns why the witness has no say in a mirror that this host serves, or null if it has one. */
+export function findExclusion({ standings, recordWriter }: Device): string | null {
+  if (!standings.outdatesLegs) return 'it has --on-peer-loss continue';
+  const leg = recordWriter.legPaths.find((path) => !isPeerLeg(path));
+  return leg === undefined ? null : `leg ${leg} is not on a peer`;
+}
+
 /** Returns the UUID of the volume that a device serves or forwards, or null if the witness has no say in it. */
 export function findWatchedUuid(device: Device): string | null {
-  const { forwarding, definition, recordWriter, standings } = device;
+  const { forwarding, definition } = device;
   if (forwarding !== null)
     return forwarding.record.legs.length > 0 ? forwarding.record.mirrorUuid : null;
-  const isVolume = device.kind === 'mirror' && standings.outdatesLegs;
-  return isVolume && recordWriter.legPaths.every(parsePeerUri) ? definition.mirrorUuid : null;
+  return device.kind === 'mirror' && findExclusion(device) === null ? definition.mirrorUuid : null;
 }
 
 /** Keeps the record of one volume current, and continues the volume when a peer is lost. */
@@ -118,6 +125,25 @@ export class VolumeWatch {
   /** Returns true if the last agreement was about the mirror in this state. */
   hasAgreedOn(mirror: Mirror): boolean {
     return this.agreed === toSummary(mirror);
+  }
+
+  /**
+   * Checks everything that this host would need in order to take the volume over now.
+   * @throws ControlError with the first thing that is missing
+   */
+  async checkTakeover(): Promise<void> {
+    const { forwarding } = this.requireDevice();
+    // The volume has just moved here.
+    if (forwarding === null) return;
+    if (this.context.isLeaving()) throw new ControlError('busy', 'it is shutting down');
+    await Promise.all([forwarding.refresh(), this.context.checkStateDir()]);
+    await this.checkCanServe(forwarding);
+    await this.witness.checkTakeover(forwarding.record);
+  }
+
+  /** Updates the list of legs from which this host would start the mirror, if it forwards the volume. */
+  async refreshLegs(): Promise<void> {
+    await this.findDevice()?.forwarding?.refresh();
   }
 
   private async run(): Promise<void> {
@@ -189,9 +215,8 @@ export class VolumeWatch {
   /** The step of a forwarding host. */
   private async watchServer(forwarding: Forwarding): Promise<void> {
     const { heartbeats } = this.context;
-    const { host, epoch, legs } = forwarding.record;
-    const ownLegs = legs.flatMap((leg) => parsePeerUri(leg) ?? []).filter(isOnThisHost);
-    if (ownLegs.length === 0) return;
+    const { host, epoch } = forwarding.record;
+    if (forwarding.ownLegs.length === 0) return;
     // A host that won the vote but could not start the mirror would also stop a server that still runs.
     await this.context.checkStateDir();
     // A server that still reaches this host can serve its own writer, so only a writer here is a reason to replace it.
@@ -207,10 +232,7 @@ export class VolumeWatch {
       await this.witness.peek();
       return;
     }
-    if (forwarding.isRevoked) throw createRevokedError(this.name, getHostName());
-    const answers = await Promise.all(ownLegs.map((leg) => ask(leg, { action: 'usable' })));
-    if (!answers.some(({ isUsable }) => isUsable))
-      throw new ControlError('would-lose-data', 'the leg on this host is not in sync');
+    await this.checkCanServe(forwarding);
     this.isTakingOver = true;
     try {
       await this.witness.takeOver({ host, epoch });
@@ -218,6 +240,17 @@ export class VolumeWatch {
       this.isTakingOver = false;
     }
     await this.witness.continueWithoutLegs();
+  }
+
+  /** @throws ControlError if this forwarding host could not start the mirror alone */
+  private async checkCanServe({ isRevoked, ownLegs }: Forwarding): Promise<void> {
+    const { devices, context } = this.context.manager;
+    if (isRevoked) throw createRevokedError(this.name, getHostName());
+    const usable = await Promise.all(
+      ownLegs.map((leg) => isLegUsable(devices.findRunning(leg), context.store.outdated)),
+    );
+    if (!usable.includes(true))
+      throw new ControlError('would-lose-data', 'the leg on this host is not in sync');
   }
 
   private hasWriters(): boolean {
@@ -253,7 +286,7 @@ export class VolumeWatch {
           mirrorUuid,
           witnessRuns: [...witnessRuns],
         });
-        if (!isOnThisHost(target)) heartbeats.setRun(target.host, consent.run);
+        if (target.host !== getHostName()) heartbeats.setRun(target.host, consent.run);
         return consent;
       },
       startMirror: async ({ status: { epoch } }) => {
@@ -282,10 +315,6 @@ export class VolumeWatch {
       },
     };
   }
-}
-
-function isOnThisHost({ host }: { readonly host: string }): boolean {
-  return host === getHostName();
 }
 
 function toSummary(mirror: Mirror): string {

@@ -8,17 +8,20 @@ import { isDeepStrictEqual } from 'node:util';
 import { fallBackOn, ignore, isOperationalError } from '../../core/base/expected-errors.ts';
 import type { Problem } from '../../core/control/problems.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { findPeerHost } from '../../core/control/leg-name.ts';
+import { listPeerHosts } from '../../core/control/leg-name.ts';
+import { getHealthyLegs } from '../../core/control/redundancy.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
-import type { WitnessMember } from '../../core/failover/witness.ts';
+import type { WitnessMember, WitnessRecord } from '../../core/failover/witness.ts';
+import { describeError } from '../host/os/system-error.ts';
 import { withTimeout } from '../host/os/timing.ts';
 import { getHostName, getWitness } from '../nbd/remote/peers.ts';
 import { connectWitness } from './etcd.ts';
 import type { DeviceManager } from '../devices/manager.ts';
-import type { PeerAnswer, PeerRequest } from '../devices/peers/messages.ts';
+import { ask, type PeerAnswer, type PeerRequest } from '../devices/peers/messages.ts';
 import { HANG_MS } from '../state/cache.ts';
 import { Heartbeats } from './heartbeats.ts';
-import { findWatchedUuid, VolumeWatch, type WatchContext } from './volume-watch.ts';
+import { findExclusion, findWatchedUuid, VolumeWatch, type WatchContext } from './volume-watch.ts';
 
 const BEAT_MS = 1000;
 /** The heartbeats between two checks of the members, each of which can find a restart. */
@@ -28,6 +31,7 @@ const STATE_BEATS = 5;
 /** How long a status or a shutdown waits for the witness. */
 const SETTLE_MS = 3000;
 const NO_ANSWER = 'the witness has not answered yet';
+const NO_WITNESS = 'its [peers] has no witness. Add it, and reload dmiod';
 
 type WitnessOptions = Pick<WatchContext, 'takeOver' | 'isLeaving'>;
 
@@ -87,7 +91,8 @@ export class Witness {
 
   /**
    * Ends all use of the witness. A daemon that stops without its host is usually being restarted, and a
-   * failover would end the guests here. The volumes with writers on this host therefore lose their vote.
+   * failover would let another writer end the guests here. The volumes with writers on this host therefore
+   * lose their vote.
    */
   async stop(): Promise<void> {
     this.running.abort();
@@ -101,16 +106,44 @@ export class Witness {
     await withTimeout(Promise.allSettled(withdrawals), SETTLE_MS);
   }
 
-  /** Returns a problem if the witness could not decide for this device now. Never rejects. */
+  /**
+   * Returns a problem if the volume would not survive the loss of a host now. The serving host answers for all hosts,
+   * and a forwarding host shows that answer too (daemon/devices/served-status.ts). Never rejects.
+   */
   async listProblems(status: DeviceStatus): Promise<Problem[]> {
     const watch = this.updateWatch(status.name);
-    if (watch === undefined || status.state === 'failed') return [];
+    if (this.config === null || status.state === 'failed') return [];
+    if (watch === undefined) return this.listExclusion(status.name);
     const isServing = status.role === 'serve' && status.waitsFor.length === 0;
     const isLate = isServing && !(await this.settle(status.name)) && !watch.hasAgreedOn(status);
     const problem = watch.problem ?? (isLate ? NO_ANSWER : null);
     if (problem !== null)
       return [{ code: 'witness-unusable', host: getHostName(), detail: problem }];
+    const ofOtherHosts = isServing ? await askOtherHosts(status) : [];
+    if (ofOtherHosts.length > 0) return ofOtherHosts;
     return this.problems.slice(0, 1).map((detail) => ({ code: 'witness-member-unusable', detail }));
+  }
+
+  /** Returns a problem for a mirror that has legs on several peers like a volume, but that the witness cannot move. */
+  private listExclusion(name: string): Problem[] {
+    const device = this.manager.devices.findRunning(name);
+    if (device?.kind !== 'mirror' || device.currentLegs.writer.isEpochFixed) return [];
+    const isVolume = listPeerHosts(device.recordWriter.legPaths).length > 1;
+    const detail = isVolume ? findExclusion(device) : null;
+    return detail === null ? [] : [{ code: 'no-takeover', detail }];
+  }
+
+  /** Answers `check-takeover` for the volume `name`, which `host` serves. Never rejects. */
+  async checkTakeover(name: string, host: string): Promise<PeerAnswer<'check-takeover'>> {
+    const watch = this.updateWatch(name);
+    if (this.config === null) return { blocker: NO_WITNESS };
+    if (watch === undefined) {
+      const command = `dmio create ${shellQuote(name)} --forward ${shellQuote(host)}`;
+      const remedy = this.manager.has(name) ? `dmio status ${shellQuote(name)}` : command;
+      return { blocker: `it does not forward ${name}. Run there: ${remedy}` };
+    }
+    await this.checkMembers();
+    return { blocker: await watch.checkTakeover().then(() => null, describeError) };
   }
 
   /**
@@ -121,7 +154,7 @@ export class Witness {
     const watch = this.updateWatch(name);
     if (watch?.problem !== null) return true;
     const check = async (): Promise<boolean> => {
-      if (this.problems.length === 0) await this.connect();
+      await this.checkMembers();
       await watch.wake();
       return true;
     };
@@ -133,11 +166,7 @@ export class Witness {
    * @throws ControlError with the reason why this host does not agree
    */
   async consent(name: string, request: PeerRequest<'agree'>): Promise<PeerAnswer<'agree'>> {
-    if (this.config === null)
-      throw new ControlError(
-        'bad-argument',
-        'its [peers] has no witness. Add it, and reload dmiod',
-      );
+    if (this.config === null) throw new ControlError('bad-argument', NO_WITNESS);
     const isShared = (): boolean =>
       this.members.some(({ run }) => request.witnessRuns.includes(run));
     // A check that is already in progress may have started before the witness did.
@@ -146,6 +175,9 @@ export class Witness {
     if (!isShared())
       throw new ControlError('io', this.problems[0] ?? 'its [peers] names another witness');
     const watch = [...this.watches.values()].find((one) => one.mirrorUuid === request.mirrorUuid);
+    // The record may be about to list a new leg. If this host cannot learn of that leg now, `checkTakeover` says so.
+    if (watch !== undefined)
+      await withTimeout(watch.refreshLegs().catch(ignore(isOperationalError)), BEAT_MS);
     if (
       watch?.isTakingOver === true ||
       this.manager.server.owners.getOwner(name)?.id !== request.id
@@ -155,22 +187,30 @@ export class Witness {
     return { run, serial: watch?.witness.seenSerial ?? 0 };
   }
 
-  /**
-   * Keeps `dmio failover` from continuing on legs that the witness knows to be stale. The command must also
-   * work without the witness, so this passes if the witness does not answer.
-   * @throws ControlError with code `would-lose-data`
-   */
-  async checkFailover(name: string, lostHost: string): Promise<void> {
+  /** Returns the record of a volume, with or without a vote, or null if there is none or the witness is silent. */
+  async readRecord(name: string): Promise<WitnessRecord | null> {
     const watch = this.updateWatch(name);
-    if (watch === undefined) return;
+    if (watch === undefined) return null;
     if (this.members.length === 0) await this.connect();
-    const record = await watch.witness.peek().catch(fallBackOn(isOperationalError, null));
-    if (record?.inSync.every((leg) => findPeerHost(leg) === lostHost) !== true) return;
-    throw new ControlError(
-      'would-lose-data',
-      `the witness has recorded that only ${lostHost} has a leg that is in sync. Bring that host back. If it is permanently lost, ` +
-        `and you accept the loss of the newer writes, first run against the witness: etcdctl del ${watch.witness.key}`,
+    return watch.witness.peek().catch(fallBackOn(isOperationalError, null));
+  }
+
+  /** Returns true if a record listed this leg as in sync when this host last read it. */
+  isListed(leg: string): boolean {
+    return [...this.watches.values()].some(({ witness }) =>
+      witness.lastRecord?.inSync.includes(leg),
     );
+  }
+
+  /**
+   * Deletes the record of a volume if it names `lostHost` as the primary. No other host could replace a record with a
+   * higher epoch without the consent of that host.
+   * @throws ControlError if the witness does not answer
+   */
+  async deleteRecordOf(name: string, lostHost: string): Promise<void> {
+    const watch = this.updateWatch(name);
+    await watch?.witness.deleteRecordOf(lostHost);
+    void watch?.wake();
   }
 
   private onBeat(): void {
@@ -180,6 +220,11 @@ export class Witness {
     const running = this.manager.devices.listRunning().map(({ name }) => name);
     for (const name of new Set([...running, ...this.watches.keys()]))
       this.updateWatch(name)?.onBeat();
+  }
+
+  /** Notices a restart of the witness now. Does not wait for a member that is known to be unusable. */
+  private async checkMembers(): Promise<void> {
+    if (this.problems.length === 0) await this.connect();
   }
 
   /** Finds out which members answer, and with which runs. Never rejects. */
@@ -224,21 +269,39 @@ export class Witness {
     const { manager } = this;
     if (this.config === null || this.running.signal.aborted) return undefined;
     const known = this.watches.get(name);
-    if (known !== undefined && !manager.has(name) && !manager.isLocked(name)) {
-      this.watches.delete(name);
-      // A key that stays behind has no effect on other volumes.
-      void known
-        .drain()
-        .then(() => known.witness.withdraw({ deletes: true }))
-        .catch(ignore(isOperationalError));
-      return undefined;
-    }
     const device = manager.devices.findRunning(name);
     const mirrorUuid = device === undefined ? null : findWatchedUuid(device);
+    const isRemoved = !manager.has(name) && !manager.isLocked(name);
+    if (known !== undefined && (isRemoved || (device !== undefined && mirrorUuid === null))) {
+      this.watches.delete(name);
+      // No host updates the record any more, so it could come to list a stale leg.
+      void known
+        .drain()
+        .then(() => known.witness.deleteRecordOf(getHostName()))
+        .catch(ignore(isOperationalError));
+    }
     if (mirrorUuid === null) return undefined;
     if (known?.mirrorUuid === mirrorUuid) return known;
     const watch = new VolumeWatch(name, mirrorUuid, this.context);
     this.watches.set(name, watch);
     return watch;
   }
+}
+
+/** Returns a problem for each other host that has an in-sync leg of a served volume, but could not take over. */
+async function askOtherHosts(status: DeviceStatus): Promise<Problem[]> {
+  const listOthers = (legs: DeviceStatus['legs']): string[] =>
+    listPeerHosts(legs.map(({ leg }) => leg)).filter((host) => host !== getHostName());
+  if (listOthers(status.legs).length === 0)
+    return [{ code: 'no-takeover', detail: 'all its legs are on this host' }];
+  const request = { action: 'check-takeover', host: getHostName() } as const;
+  const check = async (host: string): Promise<Problem[]> => {
+    const detail = await ask({ host, name: status.name }, request, { timeoutMs: SETTLE_MS }).then(
+      ({ blocker }) => blocker,
+      describeError,
+    );
+    return detail === null ? [] : [{ code: 'witness-unusable', host, detail }];
+  };
+  // A leg that is not in sync has a condition of its own.
+  return (await Promise.all(listOthers(getHealthyLegs(status)).map(check))).flat();
 }

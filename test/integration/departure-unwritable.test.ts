@@ -113,6 +113,7 @@ it('warns beforehand that a forwarder with a read-only state directory could not
     }
     const repair = makeReadOnly();
     await waitForConditions(/host a cannot fail over automatically: cannot record a mirror/);
+    expect(await b.ok('status data')).toContain('Host a cannot fail over automatically');
     repair();
     await waitForConditions(/^\[\]$/);
     expect(await a.ok('status data')).toContain('HEALTHY');

@@ -1,6 +1,5 @@
 // Tests `dmio failover` and the right to write (core/handover/rights.ts), with real daemons.
 import assert from 'node:assert/strict';
-import { readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { call } from '../../cli/client/connection.ts';
@@ -141,13 +140,6 @@ it('refuses a volume whose remaining leg is outdated, and continues the others',
   expect((await b.status()).role).toBe('forward');
 });
 
-/** Starts the daemon of a host that is down as after a boot. */
-async function boot(host: MoveHost): Promise<void> {
-  const path = join(host.dir, 'state/contacts.json');
-  writeFileSync(path, readFileSync(path, 'utf8').replace('"bootId":"', '"bootId":"earlier-'));
-  await host.start();
-}
-
 it.each(['serving', 'forwarding'])(
   'refuses a second failover to the former %s host, which has missed writes without knowing that',
   async (role) => {
@@ -158,7 +150,7 @@ it.each(['serving', 'forwarding'])(
     await fresh.ok(`failover ${stale.name}`);
     await (await startGuest(fresh, 2)).close();
     await fresh.kill();
-    await boot(stale);
+    await stale.boot();
 
     const remedy = `failover ${fresh.name} data --accept-data-loss`;
     const refusal = await stale.dmio(`failover ${fresh.name}`);
@@ -178,7 +170,7 @@ it.each(['serving', 'forwarding'])(
     const pair = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
     const [survivor, lost] = role === 'serving' ? pair : [pair[1], pair[0]];
     await survivor.kill();
-    await boot(survivor);
+    await survivor.boot();
     await (await startGuest(survivor, 1)).close();
     // An idle mirror may not have noticed the boot, so only the write makes its status meaningful.
     await (await waitForServer(pair)).ok('wait data --in-sync');

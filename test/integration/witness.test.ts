@@ -9,6 +9,8 @@ import { EXIT } from '../../core/control/error.ts';
 import { IS_LONG_RUN } from '../support/long-run.ts';
 import type { Packet } from '../support/nbd/peer-network.ts';
 import type { Etcd } from '../support/process/etcd.ts';
+import type { MoveHost } from '../support/process/move-hosts.ts';
+import { QemuIo } from '../support/process/qemu-io.ts';
 import { DMIO, TestProcess } from '../support/process/test-process.ts';
 import {
   measurePause,
@@ -20,6 +22,15 @@ import { createTempDir } from '../support/util/temp-dir.ts';
 
 const root = createTempDir();
 const UNREACHABLE = /cannot use the witness https:/;
+
+/** Lies behind the range of the pair's own writers. */
+const BLOCK_OFFSET = 2 ** 19;
+
+async function writeBlock({ socket }: MoveHost, byte: number): Promise<void> {
+  const guest = await QemuIo.open(socket, 'data');
+  assert.match(await guest.run(`write -P ${byte} ${BLOCK_OFFSET} 4k`), /wrote/);
+  await guest.close();
+}
 
 /** Returns the first `count` variants in CI, and all in the soak. */
 function select<const T>(count: number, variants: readonly T[]): T[] {
@@ -74,6 +85,77 @@ it.concurrent.each(
     }),
 );
 
+it.concurrent(
+  'keeps the guest of a server that the idle host has replaced during an outage of the switch',
+  () =>
+    WitnessPair.run(root, async (pair) => {
+      const { a, b } = pair;
+      await a.ok('snapshot create data@before');
+      const reader = await QemuIo.open(a.socket, 'data@before', '-r');
+      const writer = await pair.startWriter(a);
+      // Host a is paused, because the test's network cannot cut it off from the witness.
+      const wake = await pair.lose(a, 'hangs');
+      const repair = pair.network.cut('a');
+      await pair.waitUntil('host b continues', () => pair.hasContinued(b));
+      await wake();
+      await pair.waitForReason(a, /given the volume to|latest writes/);
+      repair();
+      await waitForNewWrite(writer);
+      expect(await pair.waitForHealth()).toBe('b');
+      await expect(QemuIo.open(b.socket, 'data')).rejects.toThrow('Permission denied');
+      await reader.kill();
+    }),
+);
+
+/** Lets host b replace a crashed host a. Returns the guest that waits there, and the function that restarts host a. */
+async function replaceServerOfGuest(pair: WitnessPair) {
+  const guest = await QemuIo.open(pair.a.socket, 'data');
+  assert.match(await guest.run('write -P 1 1M 4k'), /wrote/);
+  const bringBack = await pair.lose(pair.a, 'dies');
+  await pair.waitUntil('host b continues', () => pair.hasContinued(pair.b));
+  return { guest, bringBack };
+}
+
+it.concurrent('keeps the guest of a crashed server, also across a restart of the new server', () =>
+  WitnessPair.run(root, async (pair) => {
+    const { guest, bringBack } = await replaceServerOfGuest(pair);
+    await pair.b.kill();
+    await pair.b.start();
+    await bringBack();
+    expect(await guest.run('write -P 2 2M 4k')).toContain('wrote');
+    expect(await guest.run('read -P 1 1M 4k')).toMatch(/^read/);
+    await guest.close();
+  }),
+);
+
+const CHANGES = {
+  'another writer has come and gone after a restart of the new server': async (host) => {
+    await host.kill();
+    await host.start();
+    await (await QemuIo.open(host.socket, 'data')).kill();
+  },
+  'the volume was rolled back': (host) => host.ok('snapshot rollback data@before'),
+} satisfies Record<string, (host: MoveHost) => Promise<unknown>>;
+
+it.concurrent.each(Object.entries(CHANGES))(
+  'revokes the guest of a crashed server if %s',
+  (_, change) =>
+    WitnessPair.run(root, async (pair) => {
+      await pair.a.ok('snapshot create data@before');
+      const { guest, bringBack } = await replaceServerOfGuest(pair);
+      await change(pair.b);
+      await bringBack();
+      await pair.waitUntil(
+        'host a forwards',
+        async () => (await pair.a.status()).role === 'forward',
+      );
+      expect((await pair.a.status()).conditions.map(({ code }) => code)).toContain(
+        'writers-revoked',
+      );
+      await guest.kill();
+    }),
+);
+
 const CUTS = {
   everything: () => true,
   'connections from the server': ({ client }) => client === 'a',
@@ -114,10 +196,9 @@ it.concurrent.each(
     if (isPreferred && cut === 'everything')
       await pair.waitForReason(name === 'a' ? pair.b : pair.a, /given the volume to|latest writes/);
     repair();
-    if (!isPreferred) await writer.stop();
     const server = await pair.waitForHealth();
     expect(listWinners().map((host) => host.name)).toEqual([server]);
-    if (isPreferred) await waitForNewWrite(writer);
+    await waitForNewWrite(writer);
   }),
 );
 
@@ -328,10 +409,92 @@ it.concurrent.each(
     await bootStale();
     const hasServed = pair.startRead(pair[stale]);
     const { code, stdout } = await pair[stale].dmio(`failover ${fresh}`);
-    expect(stdout).toContain('the witness has recorded');
+    expect(stdout).toMatch(/the witness has recorded at 20\d\d-\S+ that only/);
     expect(code).toBe(EXIT.REFUSED);
     await pair.waitForReason(pair[stale], /latest writes/);
     expect(hasServed()).toBe(false);
     await bootFresh();
+  }),
+);
+
+it.concurrent.each([
+  ['forwarding', 'b', 'a'],
+  ['serving', 'a', 'b'],
+] as const)(
+  'fails over to the %s host after a blackout, because the witness lists its leg',
+  (_, survivor, lost) =>
+    WitnessPair.run(root, async (pair) => {
+      const host = pair[survivor];
+      await writeBlock(pair.a, 7);
+      const [bringBack] = await Promise.all([
+        pair.lose(pair[lost], 'dies'),
+        host.kill(),
+        pair.etcd.kill(),
+      ]);
+      await pair.etcd.start();
+      await host.boot();
+      await pair.waitForReason(host, /has no vote/);
+      const { conditions } = await host.status();
+      expect(conditions.flatMap(({ command }) => command ?? [])).toEqual([`dmio failover ${lost}`]);
+      expect(await host.ok(`failover ${lost}`)).toMatch(/The witness recorded at 20\d\d-/);
+      expect((await host.read())[BLOCK_OFFSET]).toBe(7);
+      await bringBack();
+      expect(await pair.waitForHealth()).toBe(survivor);
+    }),
+);
+
+it.concurrent('overrides the witness with --accept-data-loss, and then gives it a new record', () =>
+  WitnessPair.run(root, async (pair) => {
+    const { a, b } = pair;
+    const bootA = await pair.lose(a, 'dies');
+    await pair.waitUntil('host b continues', () => pair.hasContinued(b));
+    await writeBlock(b, 1);
+    const bootB = await pair.lose(b, 'dies');
+    await bootA();
+    const { stdout } = await a.dmio('failover b');
+    await a.ok(/dmio (failover .* --accept-data-loss)/.exec(stdout)?.[1] ?? stdout);
+    await writeBlock(a, 2);
+    await pair.waitUntil('the witness is ready', async () =>
+      (await a.status()).conditions.every(({ code }) => code !== 'witness'),
+    );
+
+    // Host b returns against the operator's word. It has the higher epoch, so it serves, and keeps both copies.
+    await bootB();
+    await pair.waitUntil('host b reports a split brain', async () =>
+      (await b.status()).conditions.some(({ code }) => code === 'split-brain'),
+    );
+    await b.ok('leg re-add data peer://a/data.leg --force');
+    expect(await pair.waitForHealth()).toBe('b');
+  }),
+);
+
+it.concurrent('is healthy only while the other host could take over', () =>
+  WitnessPair.run(root, async (pair) => {
+    const { a, b } = pair;
+    const listMessages = async () => (await a.status()).conditions.map(({ message }) => message);
+    await b.ok('remove data');
+    expect(await listMessages()).toEqual([expect.stringContaining('dmio create data --forward a')]);
+    await b.ok('create data --forward a');
+    expect(await listMessages()).toEqual([]);
+
+    await a.ok(`leg add data ${join(a.dir, 'disk2.img')} --create`);
+    await a.ok('wait data --in-sync');
+    expect(await listMessages()).toEqual([expect.stringContaining('is not on a peer')]);
+    await a.ok(`leg remove data ${join(a.dir, 'disk2.img')}`);
+    await pair.waitForHealth();
+
+    // Host b has only the new leg afterward, and does not poll host a before that dies.
+    const writer = await pair.startWriter(b);
+    await a.ok(`leg replace data peer://b/data.leg ${b.leg}`);
+    await a.ok('wait data --in-sync');
+    await pair.waitUntil(
+      'host a reports no problem',
+      async () => (await listMessages()).length === 0,
+    );
+    const bringBack = await pair.lose(a, 'dies');
+    await waitForNewWrite(writer);
+    await bringBack();
+    await pair.waitForHealth();
+    await b.ok(`leg replace data ${b.leg} peer://b/data.leg --force`);
   }),
 );

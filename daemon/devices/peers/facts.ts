@@ -86,7 +86,7 @@ export async function gatherPeerFacts(
   );
   const allLegs = status.legs.map(({ leg }) => leg);
   const mayBeStale =
-    silentHosts.size > 0 && !(await hasMetSinceBoot(allLegs, [...silentHosts.keys()]));
+    silentHosts.size > 0 && !(await canVouchForLegs(allLegs, [...silentHosts.keys()]));
   const silence = { ...NO_PEER_FACTS, silentHosts, doubtedVolume: mayBeStale ? name : null };
   if (device === undefined) return silence;
   const answering = (host: string | null): boolean => host !== null && !silentHosts.has(host);
@@ -122,20 +122,20 @@ export async function describeSilentServer(
       fallBackOn(isControlError, true),
     ),
   );
-  const [hasMet, ...usable] = await Promise.all([hasMetSinceBoot(legs, [host]), ...verdicts]);
+  const [canVouch, ...usable] = await Promise.all([canVouchForLegs(legs, [host]), ...verdicts]);
   return {
     ...NO_PEER_FACTS,
     silentHosts: new Map([[host, why]]),
     hasUsableLeg: usable.includes(true),
-    doubtedVolume: hasMet ? null : name,
+    doubtedVolume: canVouch ? null : name,
   };
 }
 
 /**
  * Returns true if this host, or a remaining host with a leg, would know of an earlier failover that has left
- * the volume to `lostHosts` (daemon/nbd/remote/contacts.ts). Never rejects.
+ * the volume to `lostHosts` (daemon/nbd/remote/contacts.ts), or if the witness lists a remaining leg. Never rejects.
  */
-export async function hasMetSinceBoot(
+export async function canVouchForLegs(
   legs: readonly string[],
   lostHosts: readonly string[],
 ): Promise<boolean> {
@@ -148,7 +148,7 @@ export async function hasMetSinceBoot(
         ask(target, { action: 'usable' }, QUICK).catch(fallBackOn(isControlError, null)),
       ),
   );
-  return answers.some((answer) => answer?.hasContact === true);
+  return answers.some((answer) => answer?.hasContact === true || answer?.isListed === true);
 }
 
 /**

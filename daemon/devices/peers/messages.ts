@@ -87,6 +87,8 @@ const requestSchema = z.discriminatedUnion('action', [
   // These serve the witness (daemon/witness).
   /** Shows that the link carries large packets, and names the sender's run. */
   z.object({ action: z.literal('heartbeat'), host, run: id, padding: z.string() }),
+  /** Asks a forwarding host whether it could take the volume over now, if the serving `host` were lost. */
+  z.object({ action: z.literal('check-takeover'), host }),
   /** Names the export of a leg, and asks its host to agree on a record of the mirror with the writer ID `id`. */
   z.object({
     action: z.literal('agree'),
@@ -206,12 +208,23 @@ const ANSWERS = {
       .array(text.refine((name) => validateDeviceName(name) === undefined))
       .max(MAX_PEER_ITEMS),
   }),
-  failover: z.object({ role: z.enum(['serve', 'forward']), isAffected: z.boolean() }),
+  failover: z.object({
+    role: z.enum(['serve', 'forward']),
+    isAffected: z.boolean(),
+    /** When the witness last recorded the in-sync legs, in milliseconds since 1970. */
+    recordedMs: z.int().nonnegative().optional(),
+  }),
   heartbeat: z.object({ run: id, padding: z.string() }),
+  'check-takeover': z.object({ blocker: text.nullable() }),
   agree: z.object({ run: id, serial: z.int().nonnegative() }),
   standing: z.object({}),
   mark: z.object({ mark: markSchema }),
-  usable: z.object({ isUsable: z.boolean(), hasContact: z.boolean() }),
+  usable: z.object({
+    isUsable: z.boolean(),
+    hasContact: z.boolean(),
+    /** True if the witness lists the leg as in sync. */
+    isListed: z.boolean().optional(),
+  }),
   stopping: z.object({ isMoving: z.boolean() }),
   volume: z.object({ role: z.enum(['none', 'serve', 'forward']), legs }),
   forward: z.object({}),

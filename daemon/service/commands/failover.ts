@@ -10,18 +10,20 @@ import type { CommandArgs } from '../../../core/control/commands.ts';
 import { formatAdvice } from '../../../core/control/device-text.ts';
 import { ControlError, isControlError } from '../../../core/control/error.ts';
 import {
+  findPeerHost,
   isLegDeviceName,
   listPeerHosts,
   toLegDeviceName,
   toVolumeName,
 } from '../../../core/control/leg-name.ts';
-import { adviseOnDoubt } from '../../../core/control/peer-text.ts';
+import { adviseOnDoubt, adviseOnNewerData } from '../../../core/control/peer-text.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { FailoverReport } from '../../../core/control/status.ts';
+import { formatIsoTime } from '../../../core/mirror/format/bytes.ts';
 import { formatPeerUri, parsePeerUri } from '../../../core/nbd/uri.ts';
 import { isOwned } from '../../../core/nbd/writer.ts';
 import type { Device } from '../../devices/device.ts';
-import { hasMetSinceBoot } from '../../devices/peers/facts.ts';
+import { canVouchForLegs } from '../../devices/peers/facts.ts';
 import {
   ask,
   CHANGE_TIMEOUT,
@@ -135,10 +137,19 @@ async function failOverVolume(
     const chosen = chooseServer(states, await sortByLegs(name, members), host);
     server = chosen;
     const take = states.some((state) => state.host === chosen && state.role === 'forward');
-    const { role, isAffected } = await request(chosen, take);
+    const { role, isAffected, recordedMs } = await request(chosen, take);
     if (role !== 'serve') throw new ControlError('busy', 'it has just moved. Repeat the command');
+    const evidence =
+      recordedMs === undefined
+        ? ''
+        : `. The witness recorded at ${formatIsoTime(recordedMs)} that a remaining leg was in sync`;
     return isAffected
-      ? { name, outcome: 'continued', server, message: `continues on ${server} without ${host}` }
+      ? {
+          name,
+          outcome: 'continued',
+          server,
+          message: `continues on ${server} without ${host}${evidence}`,
+        }
       : { name, outcome: 'unaffected', server, message: `does not depend on ${host}` };
   } catch (error) {
     return { name, outcome: 'refused', server: null, message: describeError(error) };
@@ -222,7 +233,7 @@ export async function continueWithoutHost(
   name: string,
   { host, take, acceptDataLoss = false }: PeerRequest<'failover'>,
 ): Promise<PeerAnswer<'failover'>> {
-  const { manager } = services;
+  const { manager, witness } = services;
   if (!manager.has(name)) {
     const legs = [host, getHostName()].map((one) =>
       shellQuote(formatPeerUri(one, toLegDeviceName(name))),
@@ -234,27 +245,46 @@ export async function continueWithoutHost(
   }
   await resumeFailedDevice(manager, name);
   const device = manager.devices.getRunning(name);
-  if (device.forwarding === null || take) {
-    await services.witness.checkFailover(name, host);
-    if (!acceptDataLoss) await requireContact(device, describeVolume(services, name).legs, host);
+  if (device.forwarding !== null && !take) {
+    await device.forwarding.onHostLost(host);
+    return { role: 'forward', isAffected: false };
   }
-  if (device.forwarding === null)
-    return { role: 'serve', isAffected: await dropHost(services, device, host) };
-  await device.forwarding.onHostLost(host);
-  if (!take) return { role: 'forward', isAffected: false };
+  const record = await witness.readRecord(name);
+  const isStale = record?.inSync.every((leg) => findPeerHost(leg) === host) === true;
+  if (!acceptDataLoss) {
+    if (isStale) throw createStaleError(name, host, record.serial);
+    await requireContact(device, describeVolume(services, name).legs, host);
+  }
+  const server = device.forwarding === null ? device : await takeVolume(services, device, host);
+  const isAffected = (await dropHost(services, server, host)) || server !== device;
+  if (record === null) return { role: 'serve', isAffected };
+  await witness.deleteRecordOf(name, host).catch((error: unknown) => {
+    throw new ControlError(
+      'io',
+      `I/O continues, but the witness still has the record of ${host}: ${describeError(error)}. Repeat the command when that is repaired`,
+    );
+  });
+  return { role: 'serve', isAffected, ...(!isStale && { recordedMs: record.serial }) };
+}
+
+function createStaleError(name: string, host: string, recordedMs: number): ControlError {
+  const reason = `the witness has recorded at ${formatIsoTime(recordedMs)} that only ${host} has a leg that is in sync`;
+  return new ControlError('would-lose-data', formatAdvice(adviseOnNewerData(name, [host], reason)));
+}
+
+/** Makes a forwarder the server in place of `host`, and returns the new device. */
+async function takeVolume(services: Services, forwarder: Device, host: string): Promise<Device> {
+  const { name } = forwarder;
+  await forwarder.forwarding?.onHostLost(host);
   // A move that the loss has interrupted holds the lock until it has failed or succeeded.
-  await manager.waitUntilUnlocked(name, MOVE_WAIT_MS);
-  const current = manager.devices.getRunning(name);
-  await dropHost(
-    services,
-    current.forwarding ? await takeFromLostHost(services, current, host) : current,
-    host,
-  );
-  return { role: 'serve', isAffected: true };
+  await services.manager.waitUntilUnlocked(name, MOVE_WAIT_MS);
+  const current = services.manager.devices.getRunning(name);
+  return current.forwarding === null ? current : takeFromLostHost(services, current, host);
 }
 
 /**
- * Refuses a volume that `host` may have continued alone while the remaining hosts were off.
+ * Refuses a volume that `host` may have continued alone while the remaining hosts were off, unless the
+ * witness lists a remaining leg.
  * @throws ControlError with code `would-lose-data`
  */
 async function requireContact(
@@ -262,7 +292,7 @@ async function requireContact(
   legs: readonly string[],
   host: string,
 ): Promise<void> {
-  if (await hasMetSinceBoot(legs, [host])) return;
+  if (await canVouchForLegs(legs, [host])) return;
   if (device.forwarding === null) {
     // A mirror that was already running without that host loses nothing now.
     const { waitsFor } = await device.runner.call('status', null);

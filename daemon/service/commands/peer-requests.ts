@@ -12,8 +12,9 @@ import type { PeerSender } from '../../nbd/server/forwarding.ts';
 import { toErrorInfo } from '../../host/os/system-error.ts';
 import { hasContact } from '../../nbd/remote/contacts.ts';
 import { getHostName } from '../../nbd/remote/peers.ts';
-import type { Services } from './handler.ts';
+import type { Call, Services } from './handler.ts';
 import { toLegDeviceName } from '../../../core/control/leg-name.ts';
+import { formatPeerUri } from '../../../core/nbd/uri.ts';
 import { create } from './create.ts';
 import { checkForFailover, continueWithoutHost } from './failover.ts';
 import { createLegFile, deleteLegFile, growLegFile, measureSpareBytes } from './leg-files.ts';
@@ -71,6 +72,8 @@ async function dispatch(
       return continueWithoutHost(services, name, request);
     case 'heartbeat':
       return services.witness.heartbeats.answer(request);
+    case 'check-takeover':
+      return services.witness.checkTakeover(name, request.host);
     case 'agree':
       return services.witness.consent(name, request);
     case 'yield':
@@ -85,11 +88,7 @@ async function dispatch(
         await create({ name, forward: request.host }, call);
       return {};
     case 'remove':
-      if (describeVolume(services, name).legs.length === 0)
-        throw new ControlError('no-device', `it has no volume ${name}`);
-      return {
-        warnings: [...((await remove({ name, force: request.force }, call)).warnings ?? [])],
-      };
+      return removeVolume(name, request, call);
     case 'leg-space':
       return { spareBytes: await measureSpareBytes() };
     case 'leg-create':
@@ -117,14 +116,26 @@ function findNeededDevice(name: string, { action }: PeerRequest): string | null 
   return action === 'take' ? name : null;
 }
 
+async function removeVolume(
+  name: string,
+  { force }: PeerRequest<'remove'>,
+  call: Call<'remove'>,
+): Promise<PeerAnswer<'remove'>> {
+  if (describeVolume(call, name).legs.length === 0)
+    throw new ControlError('no-device', `it has no volume ${name}`);
+  const { warnings = [] } = await remove({ name, force }, call);
+  return { warnings: [...warnings] };
+}
+
 async function describeUsability(
-  { manager }: Services,
+  { manager, witness }: Services,
   name: string,
 ): Promise<PeerAnswer<'usable'>> {
   const device = manager.devices.findRunning(name);
   return {
     isUsable: await isLegUsable(device, manager.context.store.outdated),
     hasContact: hasContact(getHostName(), name),
+    isListed: witness.isListed(formatPeerUri(getHostName(), name)),
   };
 }
 

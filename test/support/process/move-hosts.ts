@@ -87,6 +87,13 @@ export class MoveHost {
     return this;
   }
 
+  /** Starts the daemon of a host that is down as after a boot. */
+  boot(): Promise<this> {
+    const path = join(this.dir, 'state/contacts.json');
+    writeFileSync(path, readFileSync(path, 'utf8').replace('"bootId":"', '"bootId":"earlier-'));
+    return this.start();
+  }
+
   async kill(signal: NodeJS.Signals = 'SIGKILL'): Promise<void> {
     await this.daemon?.stop(signal);
   }
