@@ -4,7 +4,7 @@
  * Each running host has one client. A *rival* keeps trying to open the volume for writing. Once a write of
  * it has been acknowledged, it is a *guest*, which tolerates no error. A guest whose host has been declared
  * lost is *revoked*, and keeps trying to write. A rival may become a guest only if there is none, or once
- * for each `dmio clients --admit-one`.
+ * for each `dmio clients --admit-one`. A step without rivals has a single client, whose place no other writer can take.
  *
  * Each client writes to its own range of sectors, so that no later write hides a wrong one. A new guest
  * reads the whole volume. Any write of its predecessor that arrives after that read is found by the audit.
@@ -45,6 +45,8 @@ export class Clients {
   readonly all = new Set<Client>();
   /** The number of unused admissions of a second writer. */
   admissions = 0;
+  /** False in a step in which a new client starts only after the previous one has ended. */
+  hasRivals = true;
   /** Makes all writes durable, for a step in which the caches of all legs can be lost. */
   usesFua = false;
   /** The first violation that a client has found. */
@@ -66,9 +68,9 @@ export class Clients {
     return [...this.all].find((client) => client.host === host);
   }
 
-  /** Starts a rival on the host, unless it has a client. */
+  /** Starts a rival on the host, unless it has a client, or the step allows no further one. */
   start(host: MoveHost): void {
-    if (this.find(host) !== undefined) return;
+    if (this.hasRivals ? this.find(host) !== undefined : this.all.size > 0) return;
     this.count += 1;
     this.all.add(new Client(this, host, this.count, new Prng(this.prng.u32())));
   }
@@ -94,7 +96,7 @@ export class Client {
   readonly name: string;
   readonly host: MoveHost;
   state: 'rival' | 'guest' | 'revoked' = 'rival';
-  /** True from the start of a failover that names the host, unless the failover is refused. */
+  /** True while `dmio failover` may have declared the host lost, or the witness may have let a rival take its place. */
   mayBeRevoked = false;
   writes = 0;
   /** The number of attempts to write that have failed. */

@@ -118,6 +118,8 @@ type Strike = readonly [event: keyof typeof EVENTS, on: Role];
 export interface Step {
   readonly guestOn: Role;
   readonly strikes: readonly [Strike] | readonly [Strike, Strike];
+  /** True if no rival competes with the guest, so that the witness can never cost the guest its right to write. */
+  readonly isAlone?: boolean;
   readonly followsAdvice?: boolean;
   readonly remedy?: string | undefined;
 }
@@ -138,19 +140,23 @@ export function chooseStep(prng: Prng, hasWitness = false): Step {
   const areCompatible =
     kinds.includes('command') ||
     (kinds.includes('outage') && !kinds.includes('isolated') && !haveSameTarget);
+  const guestOn = prng.pick(ROLES);
+  const strikes: Step['strikes'] = areCompatible && prng.ratio(3, 4) ? [first, second] : [first];
   return {
-    guestOn: prng.pick(ROLES),
-    strikes: areCompatible && prng.ratio(3, 4) ? [first, second] : [first],
+    guestOn,
+    strikes,
+    isAlone: hasWitness && strikes.every(([name]) => name !== 'migration') && prng.ratio(1, 2),
     followsAdvice: !hasWitness && prng.ratio(1, 2),
   };
 }
 
 /** Runs the events of a step concurrently. @throws Violation */
 export function runStep(pair: Pair, step: Step): Promise<void> {
-  const { guestOn, strikes, followsAdvice, remedy } = step;
+  const { guestOn, strikes, isAlone = false, followsAdvice, remedy } = step;
   const kinds = strikes.map(([name]) => EVENTS[name].kind);
   const hasTwoFaults = kinds.length > 1 && !kinds.includes('command');
   pair.clients.usesFua = hasTwoFaults;
+  pair.clients.hasRivals = !isAlone;
   const strike = ([name, role]: Strike, i: number, host: MoveHost, server: MoveHost) => {
     const other = kinds[1 - i];
     const beside = other === undefined ? 'nothing' : other === 'command' ? other : 'fault';
@@ -205,8 +211,8 @@ async function restartDaemons(
   const down = new Set(hosts);
   if (signal === 'SIGTERM' && beside === 'nothing') down.delete(server);
   const timer = setTimeout(() => {
-    for (const client of pair.clients.all)
-      if (pair.options.hasWitness === true && down.has(client.host)) client.mayBeRevoked = true;
+    if (pair.options.hasWitness !== true || !pair.clients.hasRivals) return;
+    for (const client of pair.clients.all) if (down.has(client.host)) client.mayBeRevoked = true;
   }, TOLERATED_SILENCE_MS);
   try {
     await Promise.all(hosts.map((host) => host.kill(signal)));
@@ -387,10 +393,11 @@ async function failDisk({ pair, host: chosen, beside, remedy }: Context): Promis
 }
 
 /**
- * Marks the clients that the witness may revoke. The guest on a host with a leg must survive a partition,
+ * Marks the clients whose place a rival may take. The guest on a host with a leg must survive a partition,
  * because that host asks the witness first. After a second fault, either side can be the one that continues.
  */
 function permitRevocation({ pair, host, server, beside }: Context, silence: Silence): void {
+  if (!pair.clients.hasRivals) return;
   const isLinkFault = silence === cutOff || silence === cutOneLink;
   const isSimple = beside === 'nothing' && pair.hasLeg(server);
   for (const client of pair.clients.all) {
@@ -409,12 +416,13 @@ async function silenceBriefly(context: Context, silence: Silence): Promise<void>
   await bringBack();
 }
 
-/** A guest must write again without any command, unless there is a second fault. */
+/** A guest must write again without any command, unless there is a second fault or it may be on the silent host. */
 async function leaveToWitness(context: Context, silence: Silence): Promise<void> {
   const { pair, host, beside } = context;
   permitRevocation(context, silence);
   const bringBack = await silence(context);
-  await (beside === 'fault' ? sleep(MAX_SILENCE_MS) : pair.waitForProgress());
+  const mayWait = beside === 'fault' || (!pair.clients.hasRivals && silence !== die);
+  await (mayWait ? sleep(MAX_SILENCE_MS) : pair.waitForProgress());
   pair.log(`host ${host.name} returns`);
   await bringBack();
   await provokeRevoked(context);

@@ -93,6 +93,8 @@ export class Pair {
       await this.waitFor('each rival has been refused', () =>
         [...clients.all].every(({ state, failures }) => state === 'guest' || failures > 1),
       );
+      // With three hosts, a takeover preserves only the rights of which the new server knows. A status updates them.
+      if (!clients.hasRivals) await roles.server.status();
       await strike(roles);
       await this.waitForProgress();
       // The guests leave last, because a rival would take their place.
@@ -213,12 +215,13 @@ export class Pair {
     const { clients } = this;
     const before = new Map(clients.guests.map((guest) => [guest, guest.writes]));
     const hasWritten = (guest: Client): boolean => guest.writes >= (before.get(guest) ?? 0) + 5;
-    return this.waitFor(
-      'a guest writes',
-      () =>
+    return this.waitFor('a guest writes', () => {
+      if (clients.all.size === 0) this.startClients();
+      return (
         clients.guests.some(hasWritten) &&
-        clients.guests.every((guest) => guest.mayBeRevoked || hasWritten(guest)),
-    );
+        clients.guests.every((guest) => guest.mayBeRevoked || hasWritten(guest))
+      );
+    });
   }
 
   private getFilesystems(host: MoveHost): { state: Filesystem; disk: Filesystem } {
