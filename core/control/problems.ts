@@ -872,7 +872,7 @@ export function classifyCause(cause: DeviceReason, legs: readonly LegStatus[] = 
     case 'taken-over': {
       const detail = cause.detail === null ? '' : ` (${cause.detail})`;
       const message = `another host has taken over this mirror through leg ${cause.leg}${detail}, so this host no longer serves it`;
-      return { code: 'taken-over', message };
+      return { code: 'taken-over', message, hasPeers: isPeerLeg(cause.leg) };
     }
     case 'start-failed': {
       const { code, message, refusal } = cause.error;

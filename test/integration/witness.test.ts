@@ -103,7 +103,27 @@ it.concurrent(
       await waitForNewWrite(writer);
       expect(await pair.waitForHealth()).toBe('b');
       await expect(QemuIo.open(b.socket, 'data')).rejects.toThrow('Permission denied');
+      expect(await a.ok('events data')).not.toMatch(/split brain\)|dmio remove/);
       await reader.kill();
+    }),
+);
+
+it.concurrent(
+  'forwards the guest of a replaced server whose own leg the new server cannot claim',
+  () =>
+    WitnessPair.run(root, async (pair) => {
+      const { a, b, network } = pair;
+      const writer = await pair.startWriter(a);
+      const wake = await pair.lose(a, 'hangs');
+      const repairOneWay = network.cutIf(({ client }) => client === 'b');
+      const repair = network.cut('a');
+      await pair.waitUntil('host b continues', () => pair.hasContinued(b));
+      await wake();
+      await pair.waitUntil('host a waits', async () => (await a.status()).waitsFor.length > 0);
+      repair();
+      await waitForNewWrite(writer);
+      expect((await a.status()).role).toBe('forward');
+      repairOneWay();
     }),
 );
 

@@ -17,6 +17,7 @@ import { randomUUID } from 'node:crypto';
 import { assert } from '../../../core/base/assert.ts';
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import { ControlError } from '../../../core/control/error.ts';
+import { isPeerLeg } from '../../../core/control/leg-name.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { Superblock } from '../../../core/mirror/format/superblock.ts';
 import { isActiveState } from '../../../core/mirror/legs/leg.ts';
@@ -357,7 +358,13 @@ function describeMirror(context: LegContext, isAwaited: () => boolean): RunningM
     uuid: context.mirrorUuid,
     legs,
     isAwaited,
-    onSplitBrain: (leg) => context.publish({ kind: 'split-brain', leg }),
+    async onDiverged(leg) {
+      const { waitsFor, reason } = await runner.call('status', null);
+      // A volume that waits for the leg has acknowledged no write without it, so only the other host has moved on.
+      if (isPeerLeg(leg) && !legs.writer.isEpochFixed && waitsFor.includes(leg))
+        legs.onTakenOver(leg, 'the leg has a superblock of that host');
+      else if (reason?.code !== 'taken-over') context.publish({ kind: 'split-brain', leg });
+    },
     async onOutsideWrite(leg) {
       if (wasLeftOut(legs.writeStamps.get(leg))) return;
       markAsModified(legs, leg);

@@ -34,7 +34,8 @@ export interface RunningMirror {
   readonly legs: OpenLegs;
   /** Returns true if another command waits for the decision, so that the leg gets no extra time. */
   isAwaited(): boolean;
-  onSplitBrain(leg: string): void;
+  /** Reports that another mirror has run on the inactive `leg`. */
+  onDiverged(leg: string): Promise<void>;
   /** Records and reports that the inactive `leg` shows a write by another program. */
   onOutsideWrite(leg: string): Promise<void>;
   /** Returns true if the bitmaps list every write that the inactive `leg` has missed since it stored `found`. */
@@ -135,7 +136,7 @@ export async function decideReturningLeg(
   const verdict = await waitForBadSectors(isSameLeg, () => leg.decide({ kind: 're-add', by }));
   if ('reason' in verdict) {
     if (current.length > 0) throw currentLegError(current, mirror.name, former.leg);
-    if (isSameLeg && verdict.reason === 'foreign-superblock') mirror.onSplitBrain(former.leg);
+    if (isSameLeg && verdict.reason === 'foreign-superblock') await mirror.onDiverged(former.leg);
     if (verdict.reason === 'modified') await mirror.onOutsideWrite(former.leg);
     throw toError(mirror.name, leg, verdict.reason);
   }
