@@ -120,16 +120,6 @@ export const CLUSTER_REQUIREMENTS: readonly Requirement[] = [
   { command: 'jq', debianPackage: 'jq', reason: 'parses the device status for the resource agent' },
 ];
 
-/** The additional programs that the cluster test requires with `--qdevice`. */
-export const QDEVICE_REQUIREMENTS: readonly Requirement[] = [
-  { command: 'corosync-qnetd', debianPackage: 'corosync-qnetd', reason: 'runs the arbiter' },
-  {
-    command: 'corosync-qdevice',
-    debianPackage: 'corosync-qdevice',
-    reason: "casts the arbiter's vote",
-  },
-];
-
 /** The programs that the user-mode-linux guests require. */
 export const VM_REQUIREMENTS: readonly Requirement[] = [
   ...PACKAGE_REQUIREMENTS,

@@ -30,7 +30,6 @@ const SUITES: Readonly<Record<string, Command>> = {
   ...Object.fromEntries(SYSTEM_SUITES.map((name) => [name, [`scripts/test.js --suite ${name}`]])),
   'clients-testing': ['scripts/test.js --suite clients'],
   'cluster-faults': [CLUSTER, `--rounds 20 --seed ${SEED}`],
-  'cluster-qdevice': [`${CLUSTER} --qdevice`, `--rounds 5 --seed ${SEED}`],
 };
 
 /** The suites that run in a new root of a Debian release, because they test that release's programs. */

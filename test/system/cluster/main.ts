@@ -12,12 +12,11 @@ import { median } from '../../bench/stats.ts';
 import {
   CLUSTER_REQUIREMENTS,
   ensureRequirements,
-  QDEVICE_REQUIREMENTS,
   REQUIREMENTS,
 } from '../../support/requirements.ts';
 import { Cluster, type Outage } from './cluster.ts';
 import { HostPair } from './pair.ts';
-import { CLUSTER_FAULTS, QDEVICE_FAULTS, WAITING_FAULTS } from './faults.ts';
+import { CLUSTER_FAULTS, WAITING_FAULTS } from './faults.ts';
 
 const { values } = parseArgs({
   options: {
@@ -25,22 +24,21 @@ const { values } = parseArgs({
     seed: { type: 'string', default: '1' },
     only: { type: 'string', multiple: true, default: [] },
     keep: { type: 'boolean', default: false },
-    qdevice: { type: 'boolean', default: false },
     witness: { type: 'boolean', default: false },
   },
 });
 
-/** A longer outage fails the round. Corosync may wait a further 30 s for the vote of an arbiter. */
-const MAX_OUTAGE_MS = values.qdevice ? 60_000 : 30_000;
-const scenarios = values.qdevice ? QDEVICE_FAULTS : CLUSTER_FAULTS;
+/** A longer outage fails the round. */
+const MAX_OUTAGE_MS = 30_000;
 
-const unknown = values.only.find((name) => !(name in scenarios));
+const unknown = values.only.find((name) => !(name in CLUSTER_FAULTS));
 if (unknown !== undefined) {
-  console.error(`unknown fault "${unknown}"; choose from: ${Object.keys(scenarios).join(', ')}`);
+  console.error(
+    `unknown fault "${unknown}"; choose from: ${Object.keys(CLUSTER_FAULTS).join(', ')}`,
+  );
   process.exit(2);
 }
-const extra = values.qdevice ? QDEVICE_REQUIREMENTS : [];
-if (!ensureRequirements([...REQUIREMENTS, ...CLUSTER_REQUIREMENTS, ...extra])) process.exit(1);
+if (!ensureRequirements([...REQUIREMENTS, ...CLUSTER_REQUIREMENTS])) process.exit(1);
 
 /**
  * Returns one fault per round in random order. Every selected fault occurs once before any is
@@ -70,7 +68,7 @@ function formatOutages(outages: readonly Outage[]): string {
   return `median ${formatSeconds(median(totals))} (Pacemaker's share ${formatSeconds(pacemaker)}), longest ${longest}`;
 }
 
-const faults = Object.entries(scenarios).filter(
+const faults = Object.entries(CLUSTER_FAULTS).filter(
   ([name]) =>
     (values.only.length === 0 || values.only.includes(name)) &&
     !(values.witness && WAITING_FAULTS.includes(name)),
@@ -79,7 +77,7 @@ const [rounds, seed] = [Number(values.rounds), Number(values.seed)];
 const dir = mkdtempSync(join(tmpdir(), 'dmiod-cluster-'));
 console.log(`seed ${seed}, in ${dir}`);
 
-const pair = await HostPair.create(dir, { hasArbiter: values.qdevice });
+const pair = await HostPair.create(dir);
 const cluster = new Cluster(pair, seed);
 const outagesByFault = new Map<string, Outage[]>();
 const failures: string[] = [];

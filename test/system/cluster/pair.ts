@@ -35,17 +35,6 @@ function readShippedFile(file: string): string {
   return readFileSync(join(ROOT, 'systemd/pair', file), 'utf8');
 }
 
-/** Returns the shipped corosync.conf with the `quorum` section of docs/tasks/pair.md, but without TLS. */
-function readQdeviceConfig(): string {
-  const page = readFileSync(join(ROOT, 'docs/tasks/pair.md'), 'utf8');
-  const [quorum] = /quorum \{[^`]*/.exec(page) ?? [];
-  if (quorum === undefined) throw new Error('docs/tasks/pair.md has no quorum section');
-  return readShippedFile('corosync.conf').replace(
-    /^quorum \{[^}]*\}/m,
-    quorum.replace('tls: required', 'tls: off'),
-  );
-}
-
 /** The configuration of docs/setup/two-hosts.md, with a short delay before a leg is re-added. */
 const DMIOD_TOML = `re-add-delay = 2\n${findDocumented(/(?<=```toml\n)[^`]*/, ['setup/two-hosts.md'])}`;
 
@@ -62,8 +51,6 @@ exec ${process.execPath} ${DMIO} "$@"
 
 export class HostPair {
   readonly hosts: readonly [ClusterHost, ClusterHost];
-  /** The third machine, which runs corosync-qnetd, or null if the cluster has no QDevice. */
-  readonly arbiter: ClusterHost | null;
   /** The hosts that the fence agent has powered off so far, each with the time of completion. */
   readonly fencings: { readonly host: ClusterHost; readonly atMs: number }[] = [];
   private readonly dir: string;
@@ -71,7 +58,7 @@ export class HostPair {
   private readonly powerSwitch: Server;
   private witness: ClusterHost | null = null;
 
-  private constructor(dir: string, network: NetworkSwitch, hasArbiter: boolean) {
+  private constructor(dir: string, network: NetworkSwitch) {
     this.dir = dir;
     this.network = network;
     // These addresses match corosync.conf, and exist only inside the test's namespaces.
@@ -79,7 +66,6 @@ export class HostPair {
       new ClusterHost(dir, 'node-a', '192.0.2.1', network),
       new ClusterHost(dir, 'node-b', '192.0.2.2', network),
     ];
-    this.arbiter = hasArbiter ? new ClusterHost(dir, 'arbiter', '192.0.2.3', network) : null;
     this.powerSwitch = createServer((agent) => {
       // Ignore socket errors, because the host that runs the fence agent may itself be powered off.
       agent.on('error', () => undefined);
@@ -91,8 +77,8 @@ export class HostPair {
   }
 
   /** Starts the network and the power switch. Both hosts stay off until `setUp` is called. */
-  static async create(dir: string, { hasArbiter = false } = {}): Promise<HostPair> {
-    return new HostPair(dir, await NetworkSwitch.start(), hasArbiter);
+  static async create(dir: string): Promise<HostPair> {
+    return new HostPair(dir, await NetworkSwitch.start());
   }
 
   /**
@@ -108,7 +94,7 @@ export class HostPair {
     const authkey = randomBytes(256);
     for (const host of this.hosts) {
       this.install(host);
-      const shipped = this.arbiter ? readQdeviceConfig() : readShippedFile('corosync.conf');
+      const shipped = readShippedFile('corosync.conf');
       const corosync = shipped.replace('to_syslog', 'timestamp: on\n\tto_stderr');
       const token = (line: string): string => (tokenMs === null ? line : `token: ${tokenMs}`);
       host.putFile('etc/corosync/corosync.conf', corosync.replace(/token: \d+/, token));
@@ -146,20 +132,7 @@ export class HostPair {
       await host.sh(steps.join(' && '));
       await host.sh('chown -R hacluster:haclient /var/lib/pacemaker /var/log/pacemaker');
     }
-    await this.bootArbiter();
     for (const host of this.hosts) this.startPacemaker(host);
-  }
-
-  /** Powers on the arbiter, if the cluster has one, and starts corosync-qnetd. */
-  async bootArbiter(): Promise<void> {
-    const { arbiter } = this;
-    if (arbiter === null) return;
-    this.install(arbiter);
-    arbiter.putFile('disk.img', Buffer.alloc(4096));
-    await arbiter.powerOn();
-    arbiter.startInBackground(
-      'mkdir /run/corosync-qnetd; corosync-qnetd -f -d -s off >>/var/log/qnetd.log 2>&1',
-    );
   }
 
   /** Powers on a further machine, starts etcd there, and returns its URL. */
@@ -188,12 +161,9 @@ export class HostPair {
    * neither.
    */
   startPacemaker(host: ClusterHost): void {
-    const qdevice =
-      'mkdir -p /run/corosync-qdevice; corosync-qdevice -f >>/var/log/qdevice.log 2>&1 & ';
     host.startInBackground(
       'corosync -f >>/var/log/corosync.log 2>&1 & ' +
         'until corosync-cmapctl totem.version >/dev/null 2>&1; do sleep 0.2; done; ' +
-        (this.arbiter === null ? '' : qdevice) +
         'pacemakerd >/dev/null 2>&1; wait',
     );
   }
@@ -249,7 +219,6 @@ export class HostPair {
   async close(): Promise<void> {
     this.powerSwitch.close();
     await Promise.all(this.hosts.map((host) => host.powerOff()));
-    await this.arbiter?.powerOff();
     await this.witness?.powerOff();
     this.network.close();
   }
