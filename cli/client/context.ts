@@ -13,7 +13,6 @@ import { isSystemError } from '../../core/base/expected-errors.ts';
 import { parseSize, SIZE_FORMAT } from '../../core/base/units.ts';
 import { ControlError, escapeControlChars } from '../../core/control/error.ts';
 import { isLegUri, validateLegAddress } from '../../core/control/leg-name.ts';
-import { reflow } from '../../core/control/reflow.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { CommandArgs, CommandName, CommandResults } from '../../core/control/commands.ts';
 import { formatMessage } from '../format/commands.ts';
@@ -156,13 +155,9 @@ export function parseSizeOption(text: string): number {
   return bytes;
 }
 
-/** Returns the `--epoch` option of `dmio create` and `dmio assemble`. */
+/** Returns the hidden `--epoch` option for cluster managers, which docs/reference/failures.md describes. */
 export function createEpochOption(): Option {
-  const help = reflow(`
-    claim the legs that a dmiod exports with this writer epoch, and fail if another host has already
-    used the same or a higher one; for cluster managers (default: an epoch that displaces any other host)
-  `);
-  return new Option('--epoch <N>', help).argParser((text) => {
+  return new Option('--epoch <N>').hideHelp().argParser((text) => {
     const epoch = parseCountOption(text);
     if (epoch === 0) throw new InvalidArgumentError('Expected a number of at least 1.');
     return epoch;

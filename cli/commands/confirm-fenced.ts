@@ -1,6 +1,8 @@
 // `dmio confirm-fenced` lets a mirror continue without the leg of a host that has fallen silent.
+// It is hidden, because operators of volumes use `dmio failover`, which also checks that the host is gone.
+// For any other mirror, `dmio status` names this command when it is needed.
 
-import type { Command } from 'commander';
+import { Option, type Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, withExample, resolveLegOrIndex } from '../client/context.ts';
 
@@ -11,7 +13,7 @@ import { CommandContext, withExample, resolveLegOrIndex } from '../client/contex
  */
 export function addConfirmFenced(program: Command): void {
   const command = program
-    .command('confirm-fenced')
+    .command('confirm-fenced', { hidden: true })
     .summary('confirm that the peer host is fenced and resume I/O')
     .description(
       reflow(`
@@ -29,10 +31,7 @@ export function addConfirmFenced(program: Command): void {
       '[LEG...]',
       'legs to stop waiting for, by path, URI or index (default: every leg that the mirror is waiting for)',
     )
-    .option(
-      '--if-token <TOKEN>',
-      'refuse unless "dmio status --json" still shows this legStatesToken; for cluster managers',
-    );
+    .addOption(new Option('--if-token <TOKEN>').hideHelp());
   withExample(command, 'dmio confirm-fenced data', 'dmio confirm-fenced data 1');
   command.action(
     async (name: string, legs: string[], { ifToken }: { readonly ifToken?: string }) => {

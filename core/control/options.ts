@@ -197,8 +197,8 @@ const OPTIONS = {
     default: 'continue',
     help: `what to do when a remote leg (an NBD export) is lost. The risk is that another
       host starts the mirror from that leg. "continue" keeps serving I/O from the remaining legs.
-      "wait-for-fence" prevents split brain by suspending I/O until the leg returns or "dmio
-      confirm-fenced" is run`,
+      "wait-for-fence" prevents split brain by suspending I/O until the leg returns, or until you
+      power off its host and run the command that "dmio status" shows`,
     needs: 'writable-mirror',
     change: 'live',
     superblockByte: 2,

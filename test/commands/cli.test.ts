@@ -220,6 +220,13 @@ it('gives every visible command a summary and a description', () => {
   ]);
 });
 
+it.each(['--help', 'help create', 'help assemble', 'manual', 'complete --', 'complete -- create'])(
+  'leaves the interface for cluster managers out of dmio %s',
+  async (command) => {
+    expect(await ok(command)).not.toMatch(/confirm\\?-fenced|-\\?-epoch|if\\?-token/);
+  },
+);
+
 describe('without the nbd kernel driver', () => {
   it('attach and detach fail with the right exit codes, and no device is listed as attached', async () => {
     await start();
