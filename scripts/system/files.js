@@ -143,6 +143,7 @@ function listSystemFiles(prefix) {
       'attach-when-started',
       'serve-during-shutdown',
       'libvirt-hook',
+      'setup',
       'udev/dmiod-probe',
       'udev/forget-physical-volume',
     ].map((script) => relocate(script, `${prefix}/lib/dmiod/${basename(script)}`, 0o755)),

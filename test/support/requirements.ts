@@ -148,6 +148,7 @@ const ARM_REQUIREMENTS: readonly Requirement[] = [
 const WITNESS_REQUIREMENTS: readonly Requirement[] = [
   { command: 'etcd', debianPackage: 'etcd-server', reason: 'acts as the witness of two hosts' },
   { command: 'etcdctl', debianPackage: 'etcd-client', reason: 'restores a backup of the witness' },
+  { command: 'sshd', debianPackage: 'openssh-server', reason: 'connects the simulated hosts' },
 ];
 
 /** The additional programs that test/system/qemu requires. */

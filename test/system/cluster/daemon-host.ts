@@ -1,6 +1,7 @@
 // A simulated host that runs dmiod at its default paths, so that documented commands run unchanged.
-import { mkdirSync, readFileSync } from 'node:fs';
-import { dirname, join } from 'node:path';
+import { execFileSync } from 'node:child_process';
+import { existsSync, mkdirSync, readFileSync } from 'node:fs';
+import { basename, dirname, join } from 'node:path';
 
 import { call } from '../../../cli/client/connection.ts';
 import type { DeviceStatus } from '../../../core/control/status.ts';
@@ -10,7 +11,20 @@ import { ClusterHost, type NetworkSwitch } from './host.ts';
 
 const ADDRESSES = { 'node-a': '192.0.2.1', 'node-b': '192.0.2.2', witness: '192.0.2.3' } as const;
 /** The directories that the documented commands write to. The rest of /etc is read-only. */
-const WRITABLE_DIRS = ['etc/dmiod', 'etc/etcd', 'etc/systemd/system', 'srv'];
+const WRITABLE_DIRS = ['etc/default', 'etc/dmiod', 'etc/etcd', 'etc/systemd/system', 'srv'];
+/** One key, which exists only in the directory of the test, identifies all of its hosts and admits root to them. */
+const SSH_KEY = '/run/hosts/ssh-key';
+const SSH_CONFIG = `IdentityFile ${SSH_KEY}
+BatchMode yes
+StrictHostKeyChecking no
+UserKnownHostsFile /dev/null
+LogLevel ERROR
+`;
+const SSHD_CONFIG = `HostKey ${SSH_KEY}
+AuthorizedKeysFile ${SSH_KEY}.pub
+StrictModes no
+Subsystem sftp internal-sftp
+`;
 export type HostName = keyof typeof ADDRESSES;
 
 export const readShipped = (file: string): string =>
@@ -19,18 +33,19 @@ export const readShipped = (file: string): string =>
 export class DaemonHost extends ClusterHost {
   constructor(dir: string, name: HostName, network: NetworkSwitch) {
     super(dir, name, ADDRESSES[name], network);
+    const key = join(dir, basename(SSH_KEY));
+    if (!existsSync(key)) execFileSync('ssh-keygen', ['-q', '-t', 'ed25519', '-N', '', '-f', key]);
     for (const [program, path] of Object.entries({ dmio: DMIO, dmiod: DMIOD }))
       this.putFile(
         `usr/bin/${program}`,
         `#!/bin/sh\nexec ${process.execPath} ${path} "$@"\n`,
         0o755,
       );
-    for (const shim of ['scp', 'ssh', 'systemctl'])
-      this.putFile(
-        `usr/bin/${shim}`,
-        readFileSync(join(ROOT, 'test/system/cluster/shims', shim)),
-        0o755,
-      );
+    const systemctl = readFileSync(join(ROOT, 'test/system/cluster/shims/systemctl'));
+    this.putFile('usr/bin/systemctl', systemctl, 0o755);
+    this.putFile('usr/lib/dmiod/setup', readShipped('setup'), 0o755);
+    this.putFile('etc/ssh/ssh_config', SSH_CONFIG);
+    this.putFile('etc/ssh/sshd_config', SSHD_CONFIG);
     const hosts = Object.entries(ADDRESSES).map(([host, address]) => `${address} ${host}\n`);
     this.putFile('etc/hosts', `127.0.0.1 localhost\n${hosts.join('')}`);
     this.putFile('etc/dmiod/dmiod.toml', readShipped('dmiod.toml'));
@@ -45,6 +60,7 @@ export class DaemonHost extends ClusterHost {
     await super.powerOn();
     const mounts = WRITABLE_DIRS.map((path) => `mount --bind ${this.dir}/${path} /${path}`);
     await this.sh([...mounts, `ln -s ${dirname(this.dir)} /run/hosts`].join(' && '));
+    await this.sh('mkdir /run/sshd && /usr/sbin/sshd');
   }
 
   /** Powers the host on, and starts dmiod. */
@@ -53,8 +69,9 @@ export class DaemonHost extends ClusterHost {
     await this.startDaemon();
   }
 
-  /** Stops dmiod while the network is still up, as systemd does, and powers the host off. */
+  /** Hands over the volumes and stops dmiod while the network is still up, as systemd does. Then powers the host off. */
   async shutDown(): Promise<void> {
+    await this.sh('dmio leave-peers');
     await this.stopDaemon();
     await this.powerOff();
   }

@@ -15,6 +15,8 @@ import { pollUntil } from '../../support/util/poll.ts';
 /** Only catches hangs, so it is generous enough for a busy machine. */
 const TIMEOUT_MS = 120_000;
 
+let nextPort = 1;
+
 /** Polls `condition` with the cluster test's timeout. `description` names the awaited state. */
 export function waitUntil(
   description: string,
@@ -71,7 +73,8 @@ export class NetworkSwitch {
 /** One simulated host. Its files in `dir` survive power cycles. */
 export class ClusterHost {
   readonly name: string;
-  readonly address: string;
+  /** A change takes effect at the next boot. */
+  address: string;
   readonly dir: string;
   private readonly network: NetworkSwitch;
   /**
@@ -79,7 +82,11 @@ export class ClusterHost {
    * while the host is off.
    */
   private init: { readonly child: ChildProcessWithoutNullStreams; readonly pid: number } | null;
-  private bootCount = 0;
+  /**
+   * The name of the host's veth port on the switch. The name changes at each boot, because the
+   * kernel removes the previous port asynchronously.
+   */
+  private switchPort = '';
   private poweringOff = Promise.resolve();
 
   constructor(dir: string, name: string, address: string, network: NetworkSwitch) {
@@ -130,7 +137,7 @@ export class ClusterHost {
     const boot = join(ROOT, 'test/system/cluster/boot.sh');
     const [child, pid] = await unshare(...namespaces, 'sh', boot, this.dir, this.name);
     this.init = { child, pid: Number(pid) };
-    this.bootCount += 1;
+    this.switchPort = `port-${nextPort++}`;
     await this.network.ip(`link add ${this.switchPort} type veth peer name eth0 netns ${pid}`);
     await this.network.ip(`link set ${this.switchPort} master switch up`);
     await this.sh(`ip addr add ${this.address}/24 dev eth0 && ip link set eth0 up`);
@@ -193,13 +200,5 @@ export class ClusterHost {
     const { code, stdout, stderr } = await this.run(command);
     if (code === 0) return stdout;
     throw new Error(`${this.name}: ${command}: exit ${String(code)}\n${stdout}${stderr}`);
-  }
-
-  /**
-   * The name of the host's veth port on the switch. The name changes at each boot, because the
-   * kernel removes the previous port asynchronously.
-   */
-  private get switchPort(): string {
-    return `${this.name}-${this.bootCount}`;
   }
 }

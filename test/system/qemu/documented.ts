@@ -28,17 +28,13 @@ export async function followSection(hosts: readonly DaemonHost[], heading: strin
   const section = findDocumented(new RegExp(`# ${heading}\n[^]*?\n##`), VOLUME_PAGES);
   const steps = [...section.matchAll(/^(\S+)\$ +(.*)/gm)];
   if (steps.length === 0) throw new Error(`the section "${heading}" has no commands`);
-  const directories = new Map<string, string>();
   for (const [, prompt = '', command = ''] of steps) {
-    if (command.startsWith('cd ')) directories.set(prompt, command);
     const targets = hosts.filter(
       ({ name }) => prompt === name || (prompt === 'both' && name !== 'witness'),
     );
     if (targets.length === 0) throw new Error(`the test has no host ${prompt}`);
     const run = (host: DaemonHost): Promise<unknown> =>
-      command === 'reboot'
-        ? host.shutDown().then(() => host.boot())
-        : host.sh(`${directories.get(prompt) ?? 'cd /'}; ${command}`);
+      command === 'reboot' ? host.shutDown().then(() => host.boot()) : host.sh(command);
     await Promise.all(targets.map(run));
   }
 }
@@ -50,18 +46,21 @@ export async function setUpPeers(hosts: Hosts): Promise<void> {
   await followSection(hosts, 'Set up the hosts');
 }
 
-/** Makes a third machine the witness as docs/setup/two-hosts.md describes, and waits until it is ready. */
-export async function addWitness(hosts: Hosts, witness: DaemonHost): Promise<void> {
-  witness.putFile('etc/default/etcd', findDocumented(/(?<=```ini\n)[^`]*/, VOLUME_PAGES));
+/** Makes a new machine the witness as a section of VOLUME_PAGES describes, and waits until it is ready. */
+export async function addWitness(
+  hosts: Hosts,
+  witness: DaemonHost,
+  heading = 'Add a witness',
+): Promise<void> {
   // The machine of the test already has the package.
   witness.putFile('usr/bin/apt-get', '#!/bin/sh\n', 0o755);
   await witness.powerOn();
-  const lines = findDocumented(/(?<=```toml\n)witness = [^`]*/, VOLUME_PAGES);
-  for (const host of hosts) {
-    const text = host.getFile('etc/dmiod/dmiod.toml').toString();
-    host.putFile('etc/dmiod/dmiod.toml', text.replace('[peers]\n', `$&${lines}`));
-  }
-  await followSection([...hosts, witness], 'Add a witness');
+  await followSection([...hosts, witness], heading);
+  await waitForWitness(hosts);
+}
+
+/** Waits until both hosts reach their witness, and the volume "vm1" needs no attention. */
+export async function waitForWitness(hosts: Hosts): Promise<void> {
   for (const host of hosts) {
     await waitUntil('the witness is ready', async () => {
       const isReloaded = /^ok +witness /m.test(await host.sh('dmio doctor'));

@@ -13,8 +13,7 @@ export class LibvirtHost extends DaemonHost {
   constructor(dir: string, name: HostName, network: NetworkSwitch) {
     super(dir, name, network);
     this.putFile('usr/lib/dmiod/libvirt-hook', readShipped('libvirt-hook'), 0o755);
-    // The stand-in for ssh uses plain TCP, which is safe in the private network of the test.
-    const libvirtd = `listen_tls = 0\nlisten_tcp = 1\nauth_tcp = "none"\nhost_uuid = "${randomUUID()}"\n`;
+    const libvirtd = `host_uuid = "${randomUUID()}"\n`;
     this.putFile('libvirt/libvirtd.conf', libvirtd);
     // The hosts share the machine's kernel, and must leave its cgroups and AppArmor profiles alone.
     this.putFile('libvirt/qemu.conf', 'cgroup_controllers = []\nsecurity_driver = "none"\n');

@@ -39,7 +39,7 @@ const PAGES: readonly SetupPage[] = [
     name: 'two-hosts.md',
     tests: ['qemu/move.test.ts', 'qemu/documented.ts'],
     isScript: ({ text }) => /^((node-[ab]|both|witness)\$ .*\n)+$/.test(text),
-    fileKinds: ['toml', 'xml', 'ini', 'toml'],
+    fileKinds: ['toml', 'xml'],
     untested: [],
   },
 ];
