@@ -23,7 +23,9 @@ function hashFiles(pattern = '*'): Promise<string[]> {
 
 async function expectRefusal(command: string, code: number, reason: string): Promise<void> {
   const before = await hashFiles();
-  expect(await a.run(command)).toMatchObject({ code, stderr: expect.stringContaining(reason) });
+  const result = await a.run(command);
+  expect(result.stderr).toContain(reason);
+  expect(result.code).toBe(code);
   expect(await hashFiles()).toEqual(before);
 }
 

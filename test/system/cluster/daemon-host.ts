@@ -69,7 +69,7 @@ export class DaemonHost extends ClusterHost {
     await this.startDaemon();
   }
 
-  /** Hands over the volumes and stops dmiod while the network is still up, as systemd does. Then powers the host off. */
+  /** Hands over the volumes and stops dmiod with the network still up, as systemd does, and powers the host off. */
   async shutDown(): Promise<void> {
     await this.sh('dmio leave-peers');
     await this.stopDaemon();
