@@ -8,7 +8,13 @@ import { Prng } from '../../support/util/prng.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { DaemonHost, type HostName } from '../cluster/daemon-host.ts';
 import { NetworkSwitch, waitUntil } from '../cluster/host.ts';
-import { addWitness, followSection, setUpPeers, waitForWitness } from '../qemu/documented.ts';
+import {
+  addWitness,
+  findMoveCommand,
+  followSection,
+  setUpPeers,
+  waitForWitness,
+} from '../qemu/documented.ts';
 
 const MIB = 2 ** 20;
 let dir: string;
@@ -90,6 +96,17 @@ it('replaces a dead witness', async () => {
     async () => (await a.status()).conditions.length > 0,
   );
   await addWitness([a, b], witness, 'Replace a dead witness');
+  await expectTakeover(a, b, writer);
+});
+
+it('replaces the keys of the witness, as SECURITY.md describes', async () => {
+  const writer = await startWriter(b);
+  const key = b.getFile('etc/dmiod/hosts.key');
+  for (const host of [a, b, witness])
+    await host.sh('rm -f /etc/dmiod/hosts.key /etc/dmiod/witness.key /etc/etcd/witness.key');
+  await a.sh(findMoveCommand('/usr/lib/dmiod/setup witness'));
+  expect(b.getFile('etc/dmiod/hosts.key')).not.toEqual(key);
+  await waitForWitness([a, b]);
   await expectTakeover(a, b, writer);
 });
 
