@@ -7,7 +7,7 @@ import { call } from '../../../cli/client/connection.ts';
 import type { DeviceStatus } from '../../../core/control/status.ts';
 import { DMIO, DMIOD } from '../../support/process/test-process.ts';
 import { ROOT } from '../../support/root.ts';
-import { ClusterHost, type NetworkSwitch } from './host.ts';
+import { ClusterHost, waitUntil, type NetworkSwitch } from './host.ts';
 
 const ADDRESSES = { 'node-a': '192.0.2.1', 'node-b': '192.0.2.2', witness: '192.0.2.3' } as const;
 /** The directories that the documented commands write to. The rest of /etc is read-only. */
@@ -74,6 +74,16 @@ export class DaemonHost extends ClusterHost {
     await this.sh('dmio leave-peers');
     await this.stopDaemon();
     await this.powerOff();
+  }
+
+  /**
+   * Waits until this host reaches a machine that has just booted. An ARP lookup that began while that machine
+   * was off can still fail, and takes all connections that wait for it along.
+   */
+  waitForSsh({ address }: DaemonHost): Promise<void> {
+    const answers = async (): Promise<boolean> =>
+      (await this.run(`ssh ${address} true`)).code === 0;
+    return waitUntil(`${this.name} reaches ${address}`, answers);
   }
 
   async startDaemon(): Promise<void> {

@@ -80,6 +80,7 @@ it.each(['node-a', 'node-b'])(
     a = await destroy(a);
     await waitUntil('node-b continues alone', async () => (await b.status()).state === 'degraded');
     await a.boot();
+    await b.waitForSsh(a);
     await followSection([a, b], 'Replace a dead host');
     await waitForWitness([a, b]);
     await waitForProgress(writer);

@@ -55,6 +55,7 @@ export async function addWitness(
   // The machine of the test already has the package.
   witness.putFile('usr/bin/apt-get', '#!/bin/sh\n', 0o755);
   await witness.powerOn();
+  await Promise.all(hosts.map((host) => host.waitForSsh(witness)));
   await followSection([...hosts, witness], heading);
   await waitForWitness(hosts);
 }
