@@ -120,8 +120,9 @@ export class Device {
     currentLegs.timeouts.getOption = () => this.definition.options.legTimeout;
     if (currentLegs.stateFile !== null) currentLegs.stateFile.timeouts = currentLegs.timeouts;
     // The call fails if the device has already stopped.
-    currentLegs.onTakenOver = (leg, why) =>
-      void runner.call('report-leg-taken-over', { leg, why }).catch(ignore(isControlError));
+    currentLegs.watchTakeovers((leg, why) => {
+      runner.call('report-leg-taken-over', { leg, why }).catch(ignore(isControlError));
+    });
     this.legManager = new LegManager({
       name,
       mirrorUuid: this.definition.mirrorUuid,

@@ -103,8 +103,10 @@ export class OpenLegs {
   removeNewStateFile: () => Promise<void> = () => Promise.resolve();
   /** Passes the connections of a remote leg to the device's I/O thread, if the device has one. */
   handOver: (leg: RemoteLeg) => void = () => undefined;
-  /** Called when the server of a remote leg reports that another host has claimed the leg. */
-  onTakenOver: (path: string, reason: string) => void = () => undefined;
+  /** Reports that another host has claimed a remote leg. Until `watchTakeovers`, the report is only kept. */
+  reportTakeover = (path: string, reason: string): void =>
+    void this.earlyTakeovers.set(path, reason);
+  private readonly earlyTakeovers = new Map<string, string>();
   /**
    * The logical block size advertised to the device's clients, or undefined if none has been
    * advertised yet. A leg with larger blocks is opened so that it accepts this size too.
@@ -416,6 +418,12 @@ export class OpenLegs {
     leg.claim = isOwned(owner) ? (leg.claim ?? 'held') : 'was-unowned';
   }
 
+  /** Calls `listener` for each takeover of a remote leg, including those during the start of the device. */
+  watchTakeovers(listener: OpenLegs['reportTakeover']): void {
+    this.reportTakeover = listener;
+    for (const [path, reason] of this.earlyTakeovers) listener(path, reason);
+  }
+
   /**
    * Checks that no other mirror is connected to one of `paths` as its owner. Call this before any
    * check that `--force` overrides, so that no message suggests overwriting a leg that is in use.
@@ -531,7 +539,8 @@ export class OpenLegs {
   private register(path: string, device: LegDevice): void {
     Object.assign(this.getLeg(path), { open: device, missing: undefined, readError: undefined });
     if (device instanceof FileDevice) device.timeouts = this.timeouts;
-    if (device instanceof RemoteLeg) device.onTakenOver((reason) => this.onTakenOver(path, reason));
+    if (device instanceof RemoteLeg)
+      device.onTakenOver((reason) => this.reportTakeover(path, reason));
   }
 
   private async closeDevice(path: string, how: 'close' | 'abandon' = 'close'): Promise<void> {

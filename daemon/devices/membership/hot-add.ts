@@ -362,7 +362,7 @@ function describeMirror(context: LegContext, isAwaited: () => boolean): RunningM
       const { waitsFor, reason } = await runner.call('status', null);
       // A volume that waits for the leg has acknowledged no write without it, so only the other host has moved on.
       if (isPeerLeg(leg) && !legs.writer.isEpochFixed && waitsFor.includes(leg))
-        legs.onTakenOver(leg, 'the leg has a superblock of that host');
+        legs.reportTakeover(leg, 'the leg has a superblock of that host');
       else if (reason?.code !== 'taken-over') context.publish({ kind: 'split-brain', leg });
     },
     async onOutsideWrite(leg) {

@@ -22,10 +22,11 @@ import {
   encodeWriter,
   type WriterRequest,
 } from '../../../core/nbd/writer.ts';
+import { OpenLegs } from '../../../daemon/legs/open-legs.ts';
 import { INTERNAL_CLIENT } from '../../../daemon/nbd/server/client.ts';
 import { ExportOwners, type OwnerStore } from '../../../daemon/nbd/server/owners.ts';
 import { NbdServer } from '../../../daemon/nbd/server/server.ts';
-import { createNodeLoop } from '../../../daemon/host/os/timing.ts';
+import { createNodeLoop, NODE_CLOCK } from '../../../daemon/host/os/timing.ts';
 import {
   connectNbd,
   connectAsWriter,
@@ -95,7 +96,7 @@ async function serve(
     socket.destroy();
     await pollUntil(() => server.owners.getOwner('disk')?.isConnected === false);
   };
-  return { disk, server, uri, connectWriter, disconnect };
+  return { disk, server, uri, path, connectWriter, disconnect };
 }
 
 /** Fills the first sector with `value`, and returns the error number of the reply. */
@@ -118,6 +119,27 @@ async function write({ socket }: NbdConnection, value: number): Promise<number> 
 function waitForHangUp({ socket }: NbdConnection): Promise<unknown> {
   return new Promise((closed) => socket.socket.on('end', closed).resume());
 }
+
+it('reports a takeover that happens before the device has started', async () => {
+  const { path, connectWriter } = await serve();
+  const leg = `nbd+unix:///disk?socket=${path}`;
+  const legs = await OpenLegs.open([leg], {
+    purpose: { kind: 'restart', inactiveLegs: [], survivesTakeover: false },
+    device: 'data',
+    loop: createNodeLoop(),
+    clock: NODE_CLOCK,
+    log: SILENT_LOG,
+    readOnly: false,
+    cache: [],
+    writer: A,
+  });
+  await connectWriter(B);
+  await pollUntil(() => legs.getBlockDevice(leg)?.remote?.isFailed === true);
+  const reported: string[] = [];
+  legs.watchTakeovers((name) => reported.push(name));
+  await legs.close();
+  expect(reported).toEqual([leg]);
+});
 
 it('hangs up on the older writer, and admits the new one after the last old write has completed', async () => {
   const { disk, uri, connectWriter } = await serve();
