@@ -20,7 +20,9 @@ metricsPort: 0
 # By default, kube-prometheus-stack selects only objects with the label `release: NAME_OF_ITS_RELEASE`.
 monitoringLabels: {}
 # The name of a Secret whose entry `keys` is the line `dmiod:` followed by 64 hexadecimal digits. By default, the chart
-# generates this pre-shared key. Tools that render the chart without a cluster, such as Argo CD, must set this value.
+# generates this pre-shared key in the Secret dmiod-keys, which it never deletes. Helm refuses an upgrade to another key.
+# Tools that render the chart without a cluster, such as Argo CD, must set this value, and cannot make that check. To hand
+# an installed release over to such a tool, name the Secret that is in use, such as dmiod-keys.
 existingSecret: ""
 # Only nodes with these labels store legs, even if they are tainted. Pods on the other nodes can still use the volumes.
 storageNodeSelector: {}

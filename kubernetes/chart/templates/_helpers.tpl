@@ -11,6 +11,11 @@ image: {{ printf "%s:%s" $repository (.Values.image.tag | default .Chart.AppVers
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 {{- end }}
 
+{{/* The name of the Secret with the pre-shared key. */}}
+{{- define "dmiod.secret" -}}
+{{ .Values.existingSecret | default "dmiod-keys" }}
+{{- end }}
+
 {{/* The labels that select the pods of a component. The argument is the component's name. */}}
 {{- define "dmiod.labels" -}}
 {app.kubernetes.io/name: dmiod, app.kubernetes.io/component: {{ . }}}

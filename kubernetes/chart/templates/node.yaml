@@ -95,7 +95,7 @@ spec:
             defaultMode: 0600
             sources:
               - configMap: {name: dmiod-config}
-              - secret: {name: {{ .Values.existingSecret | default "dmiod-keys" }}}
+              - secret: {name: {{ include "dmiod.secret" . }}}
         # The host's /run/dmiod belongs to the Debian package, which may be installed as well.
         - {name: run, hostPath: {path: /run/dmiod-csi, type: DirectoryOrCreate}}
         - {name: data, hostPath: {path: {{ quote .Values.dataDir }}, type: DirectoryOrCreate}}

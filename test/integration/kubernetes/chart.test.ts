@@ -1,5 +1,5 @@
 // Checks the Helm chart against a real API server. test/system/kubelets runs its pods.
-import { readFileSync, writeFileSync } from 'node:fs';
+import { cpSync, readFileSync, writeFileSync } from 'node:fs';
 import { dirname, join } from 'node:path';
 
 import { VERSION } from '../../../core/control/version.ts';
@@ -62,20 +62,61 @@ it('creates the objects of the Prometheus Operator only if the cluster has their
   expect(await render(...apis, '--set=controller.metricsPort=0')).not.toMatch(/metrics/i);
 });
 
-it('keeps the key across an upgrade, and the CRDs across an uninstallation', async () => {
+describe('an installed release', () => {
+  let key: string;
   const readKey = (): Promise<string> =>
     api.kubectl('get', 'secret', 'dmiod-keys', '-o=go-template={{.data.keys | base64decode}}');
-  await api.helm('install', 'dmiod', CHART, IMAGE);
-  const key = await readKey();
-  expect(key).toMatch(/^dmiod:[0-9a-f]{64}\n$/);
-  await api.helm('upgrade', 'dmiod', CHART, IMAGE, '--set=storageNodeSelector.disk=ssd');
-  expect(await readKey()).toBe(key);
+  const createSecret = (name: string, keys: string): Promise<string> =>
+    api.kubectl('create', 'secret', 'generic', name, `--from-literal=keys=${keys}`);
+  const upgrade = (secret: string): Promise<string> =>
+    api.helm('upgrade', 'dmiod', CHART, IMAGE, `--set=existingSecret=${secret}`);
 
-  await api.helm('uninstall', 'dmiod');
-  expect(await api.kubectl('get', 'crds', '-o=jsonpath={.items[*].spec.names.plural}')).toBe(
-    'dmiodnodes dmiodvolumes',
-  );
-  await expect(api.helm('install', 'dmiod', CHART, IMAGE)).resolves.toContain('STATUS: deployed');
+  beforeAll(async () => {
+    // The Secret of 1.0.0-rc.2 has no resource policy.
+    const earlier = createTempDir();
+    cpSync(CHART, earlier, { recursive: true });
+    const template = join(earlier, 'templates/key.yaml');
+    writeFileSync(template, readFileSync(template, 'utf8').replace(/.*resource-policy.*/, ''));
+    await api.helm('install', 'dmiod', earlier, IMAGE);
+    key = await readKey();
+  });
+
+  it('keeps its generated key if existingSecret names that Secret', async () => {
+    expect(key).toMatch(/^dmiod:[0-9a-f]{64}\n$/);
+    await upgrade('dmiod-keys');
+    expect(await readKey()).toBe(key);
+  });
+
+  it('refuses a Secret with another key, or one that does not exist', async () => {
+    await createSecret('other', `dmiod:${'0'.repeat(64)}`);
+    await expect(upgrade('other')).rejects.toThrow('cannot switch to the Secret other');
+    await expect(upgrade('absent')).rejects.toThrow('cannot switch to the Secret absent');
+  });
+
+  it('switches to a copy of its key, and back', async () => {
+    await createSecret('copy', key);
+    await upgrade('copy');
+    await api.kubectl('delete', 'secret', 'dmiod-keys');
+    await upgrade('');
+    expect(await readKey()).toBe(key);
+  });
+
+  it('keeps its key and the CRDs across an uninstallation', async () => {
+    await api.helm('uninstall', 'dmiod');
+    expect(await api.kubectl('get', 'crds', '-o=jsonpath={.items[*].spec.names.plural}')).toBe(
+      'dmiodnodes dmiodvolumes',
+    );
+    await api.helm('install', 'dmiod', CHART, IMAGE);
+    expect(await readKey()).toBe(key);
+  });
+
+  it('generates no new key in place of a deleted one', async () => {
+    await api.kubectl('delete', 'secret', 'dmiod-keys');
+    await expect(upgrade('')).rejects.toThrow('cannot keep the pre-shared key');
+    await createSecret('dmiod-keys', key);
+    await upgrade('');
+    expect(await readKey()).toBe(key);
+  });
 });
 
 it('has a budget that refuses every eviction without asking for more pods', async () => {
