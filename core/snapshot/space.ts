@@ -15,7 +15,8 @@ import { attempt } from './task.ts';
 
 /** The store must fall below this level before it is reported as nearly full again. */
 export const NO_LONGER_FULL = 0.7;
-const GROWTH_WAIT_MS = 20_000;
+/** How long the writes to a full store wait for its growth. */
+export const GROWTH_WAIT_MS = 20_000;
 /** After a request that has not enlarged the store, the next one waits this long, unless it is urgent. */
 const GROWTH_RETRY_MS = 10_000;
 

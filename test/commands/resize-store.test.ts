@@ -1,11 +1,13 @@
-// Tests how `dmio resize` divides new space between a device and its snapshot store.
+// Tests how `dmio resize` divides new space between a device and its snapshot store, and ends a wait for space.
 import {
   createLinear,
+  expectIo,
   expectPattern,
   MIB,
   ok,
   start,
   status,
+  waitUntil,
   write,
 } from '../support/daemon/in-process.ts';
 
@@ -42,4 +44,21 @@ it('leaves a store on files alone, because it can grow later', async () => {
   await ok('create data --assume-clean --size 25M --snapshot-space 5M --mirror a.img b.img');
   await ok('resize data 100M');
   expect(await readSizes()).toEqual([100, 5]);
+});
+
+it('lets the writes to a full store wait until the cluster manager has enlarged it', async () => {
+  const legs = [await createLinear('d1', 32 * MIB), await createLinear('d2', 32 * MIB)];
+  const managed = '--epoch 1 --on-peer-loss wait-for-fence';
+  const store = '--snapshot-space 4M --snapshot-limit 16M';
+  await ok(`create data --assume-clean --size 8M ${managed} ${store} --mirror`, ...legs);
+  await write(7, 0, 8);
+  await ok('snapshot create data@mon');
+  const burst = write(8, 0, 8);
+  await waitUntil(async () => {
+    const { snapshots } = await status();
+    return snapshots?.count === 0 || snapshots?.usedBytes === snapshots?.capacityBytes;
+  });
+  await ok('resize data --snapshot-space 16M');
+  await burst;
+  await expectIo('data@mon', 'read -P 7 0 8M');
 });

@@ -1,31 +1,65 @@
 /**
  * Enlarges the snapshot store of a mirror on leg files, when the snapshot layer asks for space or a
  * rollback lacks it. The store doubles, as far as its limit and the filesystems allow.
+ *
+ * In Kubernetes, the legs are exports that only the cluster manager can enlarge, so the daemon waits for that manager.
  */
 import { fstat } from 'node:fs';
 import { statfs } from 'node:fs/promises';
+import { setTimeout as sleep } from 'node:timers/promises';
 import { promisify } from 'node:util';
 import { ignore } from '../../../core/base/expected-errors.ts';
+import { NEARLY_FULL, type SnapshotStatus } from '../../../core/base/snapshots.ts';
 import { sectorsCeil, sectorsFloor, sectorsToBytes } from '../../../core/base/units.ts';
 import { isControlError } from '../../../core/control/error.ts';
 import { BLOCK_SECTORS, roundUp } from '../../../core/snapshot/layout.ts';
-import { NO_LONGER_FULL } from '../../../core/snapshot/space.ts';
+import { GROWTH_WAIT_MS, NO_LONGER_FULL } from '../../../core/snapshot/space.ts';
 import { getExtendableFile } from '../../legs/reserve-metadata.ts';
 import { findLegHost } from '../../legs/extendable.ts';
 import { fetchSpareBytes } from '../peers/legs.ts';
 import { getReserveBytes } from '../../host/os/filesystem.ts';
+import { isManagedExternally } from '../../state/device-record.ts';
 import type { Device } from '../device.ts';
 import { listActiveLegs } from './grow.ts';
 import { areLegsFiles, StoreGrowth, withStoreLock } from './store.ts';
 import type { DeviceManager } from '../manager.ts';
 
+const POLL_MS = 100;
+
+/** The size and the newest checkpoint that each store had when its manager last failed to enlarge it. */
+const unanswered = new WeakMap<Device, string>();
+
 /** Handles the request of a device's snapshot layer for a larger store. Never rejects. */
 export async function provideSpace(manager: DeviceManager, name: string): Promise<void> {
   const device = manager.devices.findRunning(name);
   if (device === undefined) return;
-  await growStore(manager, device);
+  if (isManagedExternally(device.definition) && !areLegsFiles(device))
+    await waitForManager(manager, device).catch(ignore(isControlError));
+  else await growStore(manager, device);
   // A device that has stopped needs no answer.
   await device.runner.call('snapshot-answer-space', null).catch(ignore(isControlError));
+}
+
+/**
+ * Reports that the store is nearly full, and waits until the cluster manager has resized it, so that a burst
+ * of writes costs no snapshot. A manager that has no space is awaited only once for each new snapshot,
+ * because the writes would otherwise pause again before every snapshot that is dropped.
+ */
+async function waitForManager(manager: DeviceManager, device: Device): Promise<void> {
+  const status = await device.getStoreStatus();
+  if (status === null) return;
+  const { storeSectors, usedBytes, capacityBytes, checkpoints } = status;
+  const state = `${storeSectors} ${checkpoints.at(-1)?.id}`;
+  const isPending = (now: SnapshotStatus | null): boolean =>
+    now?.storeSectors === storeSectors && now.usedBytes >= now.capacityBytes * NEARLY_FULL;
+  if (!isPending(status) || unanswered.get(device) === state) return;
+  const kind = 'snapshot-store-nearly-full';
+  manager.publish(device.name, { kind, leg: null, usedBytes, capacityBytes });
+  for (const endMs = performance.now() + GROWTH_WAIT_MS; performance.now() < endMs;) {
+    await sleep(POLL_MS);
+    if (!isPending(await device.getStoreStatus())) return;
+  }
+  unanswered.set(device, state);
 }
 
 /** Tries to enlarge the store by at least `neededBytes`. Returns true if the store has grown. */
