@@ -21,6 +21,7 @@ import * as rules from '../rules/node.ts';
 import * as protocol from '../rules/protocol.ts';
 import { computeLegBytes, computeStoreBytes, describeMissingLegs } from '../rules/volume.ts';
 import {
+  computeMaxStoreBytes,
   computeMinStoreBytes,
   getAvailableListedLegs,
   isDisposable,
@@ -110,6 +111,11 @@ export function toLaneKey(volume: string, lane: Lane): string {
 
 export function getLegDir({ dataDir }: AgentOptions): string {
   return join(dataDir, 'legs');
+}
+
+/** Below the limit, dmiod lets the writes to a full store wait until the driver has enlarged the store. */
+function toStoreArgs(volume: Volume, snapshotSpaceBytes = computeStoreBytes(volume)) {
+  return { snapshotSpaceBytes, snapshotLimitBytes: computeMaxStoreBytes(volume) };
 }
 
 function getLabelPath({ dataDir }: AgentOptions, exportName: string): string {
@@ -346,7 +352,7 @@ export class LocalVolume implements protocol.Ports {
     const legs = rules.chooseStartLegs(volume, api.getNodes()).map((l) => this.toLegUri(volume, l));
     const options = { onPeerLoss, verifyReads: spec.verifyReads };
     const common = { name: this.name, epoch: status.epoch, options };
-    const store = { snapshotSpaceBytes: computeStoreBytes(volume), chunkSizeBytes: CHUNK_BYTES };
+    const store = { ...toStoreArgs(volume), chunkSizeBytes: CHUNK_BYTES };
     const args = { ...common, ...store, mirror: legs, sizeBytes: spec.sizeBytes };
     const create = (force: boolean) =>
       daemon.call('create', { ...args, assumeClean: true, force, replacesMirror: force });
@@ -510,17 +516,17 @@ export class LocalVolume implements protocol.Ports {
   private async resize({ volume, mirror }: PrimaryView): Promise<void> {
     if (rules.needsShrink(volume, mirror)) return this.shrinkStore(volume, mirror);
     if (!rules.needsResize(volume, mirror)) return;
-    const sizes = {
-      sizeBytes: volume.spec.sizeBytes,
-      snapshotSpaceBytes: computeStoreBytes(volume),
-    };
+    const sizes = { sizeBytes: volume.spec.sizeBytes, ...toStoreArgs(volume) };
     await this.context.daemon.call('resize', { name: this.name, ...sizes });
   }
 
   /** Lowers `status.storeBytes` last, because a new leg must be large enough for the mirror. */
   private async shrinkStore(volume: Volume, { epoch }: DeviceStatus): Promise<void> {
     const storeBytes = computeMinStoreBytes(volume);
-    await this.context.daemon.call('resize', { name: this.name, snapshotSpaceBytes: storeBytes });
+    await this.context.daemon.call('resize', {
+      name: this.name,
+      ...toStoreArgs(volume, storeBytes),
+    });
     await protocol.updateAsPrimary(this, epoch, (v) => (usesStore(v) ? undefined : { storeBytes }));
   }
 

@@ -52,20 +52,28 @@ export function replaceVolume<T extends Pick<Cluster, 'volumes'>>(cluster: T, vo
 
 /**
  * Says which node could not keep its promises if the volume were changed to `wanted`, or returns
- * undefined if all nodes of its legs could. A lost or retired leg receives no writes.
+ * undefined if all nodes of its legs could.
  */
 export function findShortage(
   cluster: Pick<Cluster, 'nodes' | 'volumes'>,
   wanted: Volume,
 ): string | undefined {
+  const short = listSpareBytes(cluster, wanted).find(({ spareBytes }) => spareBytes < 0);
+  return short && `node ${short.node} lacks ${formatQuantity(-short.spareBytes)}`;
+}
+
+/**
+ * Returns the space that the node of each leg would have left if the volume were changed to `wanted`,
+ * which is negative for a shortage. A lost or retired leg receives no writes, and is left out.
+ */
+function listSpareBytes(cluster: Pick<Cluster, 'nodes' | 'volumes'>, wanted: Volume) {
   const { nodes, volumes } = replaceVolume(cluster, wanted);
-  for (const leg of wanted.spec.legs) {
-    if (isLegLost(nodes, leg) || isRetired(wanted.status, leg.id)) continue;
-    const usableBytes = nodes.get(leg.node)?.status.usableBytes ?? Infinity;
-    const missingBytes = sumProvisionedBytes(volumes, leg.node) - usableBytes;
-    if (missingBytes > 0) return `node ${leg.node} lacks ${formatQuantity(missingBytes)}`;
-  }
-  return undefined;
+  return wanted.spec.legs
+    .filter((leg) => !isLegLost(nodes, leg) && !isRetired(wanted.status, leg.id))
+    .map(({ node }) => {
+      const usableBytes = nodes.get(node)?.status.usableBytes ?? Infinity;
+      return { node, spareBytes: usableBytes - sumProvisionedBytes(volumes, node) };
+    });
 }
 
 /** Returns true if the primary has asked for a larger store, and that space has not been promised. */
@@ -73,15 +81,17 @@ export function wantsLargerStore(volume: Volume): boolean {
   return usesStore(volume) && volume.status.wantedStoreBytes > computeStoreBytes(volume);
 }
 
-/** Returns the change that lets a nearly full store grow, if the nodes of all legs have the space. */
+/** Returns the change that lets a nearly full store grow, as far as the nodes of all legs have space. */
 export function planStoreGrowth(
   cluster: Cluster,
   volume: Volume,
 ): Partial<VolumeStatus> | undefined {
   if (!wantsLargerStore(volume)) return undefined;
-  const fields = { storeBytes: volume.status.wantedStoreBytes };
-  const wanted = { ...volume, status: { ...volume.status, ...fields } };
-  return findShortage(cluster, wanted) === undefined ? fields : undefined;
+  const { wantedStoreBytes } = volume.status;
+  const wanted = { ...volume, status: { ...volume.status, storeBytes: wantedStoreBytes } };
+  const missing = listSpareBytes(cluster, wanted).map(({ spareBytes }) => -spareBytes);
+  const storeBytes = wantedStoreBytes - Math.max(0, ...missing);
+  return storeBytes > computeStoreBytes(volume) ? { storeBytes } : undefined;
 }
 
 /** Returns why a node cannot take another leg of this size, or undefined if it can. */

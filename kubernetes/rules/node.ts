@@ -10,6 +10,7 @@ import { isInSync, isPrimary } from '../../core/failover/protocol.ts';
 import { isBlocked, mayRetire } from './protocol.ts';
 import {
   computeLegBytes,
+  computeMaxStoreBytes,
   computeMinStoreBytes,
   computeStoreBytes,
   findDiskProblem,
@@ -30,8 +31,6 @@ import {
 
 const FRESH_SCRUB_MS = 60_000;
 
-/** The store stops growing once it has this multiple of the volume's size. */
-const MAX_STORE_FACTOR = 4;
 const STORE_GROW_FRACTION = 0.75;
 /** Limits the writes that report the progress of a resync, each of which reaches every node. */
 const RESYNC_STEPS = 20;
@@ -270,7 +269,8 @@ export function reportMirror(volume: Volume, mirror: DeviceStatus): Partial<Volu
   const storeBytes = store?.storeBytes ?? 0;
   const isNearlyFull =
     store !== null && store.usedBytes > STORE_GROW_FRACTION * store.capacityBytes;
-  const mayGrow = storeBytes < MAX_STORE_FACTOR * volume.spec.sizeBytes;
+  const stepBytes = Math.min(storeBytes, volume.spec.sizeBytes);
+  const nextBytes = Math.min(storeBytes + stepBytes, computeMaxStoreBytes(volume));
   return {
     resyncing: resyncing.map(({ leg }) => parseLegId(leg)).sort(),
     resync: percent === null ? '' : `${percent}%`,
@@ -278,7 +278,7 @@ export function reportMirror(volume: Volume, mirror: DeviceStatus): Partial<Volu
     // A running scrub would change the count with every region.
     ...(mirror.scrub?.state === 'done' && { corruptBytes: mirror.scrub.mismatchedBytes }),
     storeBytes: Math.max(computeStoreBytes(volume), storeBytes),
-    wantedStoreBytes: isNearlyFull && mayGrow ? storeBytes + volume.spec.sizeBytes : 0,
+    wantedStoreBytes: isNearlyFull ? nextBytes : 0,
   };
 }
 
@@ -292,11 +292,10 @@ export function needsResize(volume: Volume, mirror: DeviceStatus): boolean {
 
 /** Returns true if an empty store has grown, so that the next snapshot would need too large a promise. */
 export function needsShrink(volume: Volume, mirror: DeviceStatus): boolean {
-  const { sizeBytes } = volume.spec;
   // An expansion also leaves the store slightly larger than it has asked for.
-  const hasGrown = volume.status.storeBytes > computeMinStoreBytes(volume) + sizeBytes / 2;
+  const hasGrown = volume.status.storeBytes > 1.5 * computeMinStoreBytes(volume);
   const isEmpty = !usesStore(volume) && mirror.snapshots?.count === 0;
-  return hasGrown && isEmpty && mirror.sizeBytes === sizeBytes;
+  return hasGrown && isEmpty && mirror.sizeBytes === volume.spec.sizeBytes;
 }
 
 /** Returns true if the spec, the status and the mirror may disagree about the snapshots. */

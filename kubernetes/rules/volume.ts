@@ -11,6 +11,9 @@ export const FILESYSTEM_FAILED = 'The filesystem has failed, so all its pods hav
 const MARGIN_FACTOR = 1.01;
 const STORE_MARGIN_MIB = 4;
 const LEG_MARGIN_MIB = 16;
+/** A store starts with the first of these multiples of the volume's size, and grows up to the second. */
+const MIN_STORE_FACTOR = 0.1;
+const MAX_STORE_FACTOR = 4;
 const ZONE_LABEL = 'topology.kubernetes.io/zone';
 
 export function toExportName({ metadata }: Volume, leg: Pick<Leg, 'id'>): string {
@@ -22,9 +25,14 @@ export function parseLegId(uri: string): string {
   return /\.([0-9a-f]{8})\?/.exec(uri)?.[1] ?? '';
 }
 
-/** Returns a store size that holds one snapshot even if the whole volume is overwritten. */
+/** Returns the size with which a store starts, and to which it returns after its last snapshot. */
 export function computeMinStoreBytes({ spec }: Volume): number {
-  return addMargin(spec.sizeBytes, STORE_MARGIN_MIB);
+  return addMargin(MIN_STORE_FACTOR * spec.sizeBytes, STORE_MARGIN_MIB);
+}
+
+/** Returns the size at which a store stops growing. */
+export function computeMaxStoreBytes({ spec }: Volume): number {
+  return MAX_STORE_FACTOR * spec.sizeBytes;
 }
 
 /** Returns the size that the store has or is going to have. */

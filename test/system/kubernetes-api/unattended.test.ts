@@ -129,34 +129,34 @@ describe('an unattended volume', () => {
     const countAllocatedMib = () =>
       Math.max(...cluster.nodes.map((n) => statSync(n.listLegFiles('one')[0] ?? '').blocks / 2048));
     const countSnapshots = async () => (await node.daemon.find('one'))?.snapshots?.count;
-    for (const name of ['one', 'two']) await cluster.createVolume(name, { legs: 3, node });
-    // This leaves space for one store of 37 MiB, but not for its growth or for a second store.
-    const sizeBytes = (await measure()) - 53 * MIB;
+    for (const name of ['one', 'two'])
+      await cluster.createVolume(name, { legs: 3, node, sizeBytes: 120 * MIB });
+    // This leaves space for one store of 17 MiB, but not for twice that or for a second store.
+    const sizeBytes = (await measure()) - 26 * MIB;
     await cluster.createVolume('rest', { legs: 3, sizeBytes });
     const path = await node.use('one');
     await fill(path, 1, 0, 32);
     await cluster.createSnapshot('one', 'first');
-    expect(await measure()).toBeLessThan(32 * MIB);
+    expect(await measure()).toBeLessThan(17 * MIB);
     const refusal =
-      /RESOURCE_EXHAUSTED: a snapshot or clone of volume two needs 37Mi.*node . lacks/;
+      /RESOURCE_EXHAUSTED: a snapshot or clone of volume two needs 17Mi.*node . lacks/;
     await expect(cluster.createSnapshot('two', 'second')).rejects.toThrow(refusal);
     await expect(cluster.createVolume('clone', { cloneOf: 'two' })).rejects.toThrow(refusal);
-    await expect(cluster.expand('two', 64 * MIB)).rejects.toThrow(/OUT_OF_RANGE.*lacks/);
+    await expect(cluster.expand('two', 150 * MIB)).rejects.toThrow(/OUT_OF_RANGE.*lacks/);
     await node.daemon.call('snapshot-create', { name: 'two', label: 'manual' });
     await cluster.waitUntil("the administrator's snapshot is gone", async () => {
       return (await node.daemon.find('two'))?.snapshots?.count === 0;
     });
 
-    await fill(path, 2, 0, 32);
-    const { status } = await cluster.waitForVolume('one', (v) => v.status.wantedStoreBytes > 0);
-    expect(status.storeBytes).toBe(37 * MIB);
+    await fill(path, 2, 0, 14);
+    const { status } = await cluster.waitForVolume('one', (v) => v.status.storeBytes > 17 * MIB);
+    expect(status.storeBytes).toBeLessThan(34 * MIB);
     await cluster.deleteVolumes('rest');
-    await cluster.waitUntil('the store has grown', async () => {
-      return ((await node.daemon.find('one'))?.snapshots?.capacityBytes ?? 0) > 64 * MIB;
-    });
+    await fill(path, 2, 0, 32);
+    expect(await countSnapshots()).toBe(1);
 
     await cluster.call('DeleteSnapshot', { snapshotId: 'one@first' });
-    await cluster.waitForVolume('one', (v) => v.status.storeBytes === 37 * MIB);
+    await cluster.waitForVolume('one', (v) => v.status.storeBytes === 17 * MIB);
     expect(countAllocatedMib()).toBeLessThan(40);
     await node.daemon.call('snapshot-create', { name: 'one', label: 'manual' });
     await cluster.waitForVolume('one', (v) => v.status.hasOtherSnapshots === true);
@@ -171,6 +171,20 @@ describe('an unattended volume', () => {
     await expectFilled(await cluster.nodes[1].use('one'), 2, 0, 32);
     await cluster.nodes[1].release('one');
     await cluster.deleteVolumes('one', 'two');
+  });
+
+  it('is snapshotted and cloned although it has more than half of the usable space', async () => {
+    const cluster = getCluster();
+    const [node] = cluster.nodes;
+    const sizeBytes = 240 * MIB;
+    await cluster.createVolume('large', { node, sizeBytes });
+    await fill(await node.use('large'), 1, 0, 40);
+    const snapshotId = await cluster.createSnapshot('large', 'first');
+    await cluster.createVolume('backup', { cloneOf: 'large', sizeBytes, legs: 1 });
+    await expectFilled(await node.use('backup'), 1, 0, 40);
+    await Promise.all([node.release('backup'), node.release('large')]);
+    await cluster.call('DeleteSnapshot', { snapshotId });
+    await cluster.deleteVolumes('large', 'backup');
   });
 
   it('is not promised the same space as another volume by a second controller', async () => {

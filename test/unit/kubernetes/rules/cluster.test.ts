@@ -56,8 +56,8 @@ describe('placement', () => {
     const volume = createVolume();
     volume.spec.snapshots = ['monday'];
     volume.spec.legCount = 3;
-    const cluster = { ...createCluster(a, b, createNode('c', {}, 6)), volumes: [volume] };
-    expect(rules.findObstacle(cluster, a, 2 * GIB)).toBe('has only 2Gi left');
+    const cluster = { ...createCluster(a, b, createNode('c', {}, 4.25)), volumes: [volume] };
+    expect(rules.findObstacle(cluster, a, 6 * GIB)).toBe('has only 5.6Gi left');
     expect(rules.planSpecLegs(cluster, volume, () => false, 'C')).toHaveLength(2);
   });
 
@@ -75,6 +75,28 @@ describe('placement', () => {
     const labels = { disk: 'ssd' };
     const cluster = { ...createCluster(a, createNode('b', { labels }), c), selector: labels };
     expect(rules.chooseNode(cluster, GIB, [], (name) => Number(name === 'a'))).toBe('b');
+  });
+});
+
+describe('a snapshot store', () => {
+  const volume = createVolume();
+  volume.spec.snapshots = ['monday'];
+
+  it('fits beside a volume that has more than half of the usable space', () => {
+    expect(rules.findShortage(createCluster(createNode('a', {}, 5), b), volume)).toBeUndefined();
+  });
+
+  it.each([
+    [1, { storeBytes: 4 * GIB }],
+    [3, { storeBytes: 3 * GIB }],
+    [4, undefined],
+    [5, undefined],
+  ])('grows only into the space that another volume of %d GiB leaves', (gib, change) => {
+    const status = { ...volume.status, storeBytes: 2 * GIB, wantedStoreBytes: 4 * GIB };
+    const spec = { ...createVolume().spec, sizeBytes: gib * GIB, legs: [{ id: 'O', node: 'b' }] };
+    const other = { ...createVolume(), metadata: { name: 'other' }, spec };
+    const cluster = { ...createCluster(a, b), volumes: [other] };
+    expect(rules.planStoreGrowth(cluster, { ...volume, status })).toEqual(change);
   });
 });
 
