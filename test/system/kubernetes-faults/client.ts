@@ -12,6 +12,8 @@ import { Pod } from './pod.ts';
 import { trace, Violation } from './trace.ts';
 
 const WRITTEN_MIB = 16;
+/** The first store of such a volume holds all written data, so no fault that prevents its growth costs a snapshot. */
+const VOLUME_MIB = 12 * WRITTEN_MIB;
 const MIN_XFS_MIB = 300;
 const LEG_COUNTS = [1, 2, 2, 3];
 const RARE_STEPS = [
@@ -81,7 +83,7 @@ export class Client {
     const { cluster, random, snapshot } = this;
     const name = `${this.options.prefix}${++this.count}`;
     const capability = random.pick(this.options.capabilities);
-    const sizeBytes = (capability === XFS ? MIN_XFS_MIB : 2 * WRITTEN_MIB) * MIB;
+    const sizeBytes = (capability === XFS ? MIN_XFS_MIB : VOLUME_MIB) * MIB;
     const empty = { capability, sizeBytes, content: Array<number>(WRITTEN_MIB).fill(0) };
     const { image, ...source } = random.pick<VolumeOptions & { image: Image }>([
       { image: empty },
