@@ -4,7 +4,9 @@
  * An update of a volume never starts from the cache. It reads the object from the server and writes
  * it back with that `resourceVersion`, so the server refuses the write if another came in between.
  */
+import { setTimeout as sleep } from 'node:timers/promises';
 import * as k8s from '@kubernetes/client-node';
+import { ZodError } from 'zod';
 
 import { DriverError } from '../rules/error.ts';
 import type { StatusChange } from '../rules/protocol.ts';
@@ -16,7 +18,7 @@ import type { DmiodNode, KubeletState, NodeInfo, Nodes, Volume, VolumeSpec } fro
 import { getErrorMessage } from '../../core/control/error.ts';
 
 const REQUEST_TIMEOUT_MS = 10_000;
-const WATCH_RETRY_MS = 1000;
+const MIN_LIST_INTERVAL_MS = 1000;
 const MAX_CONFLICTS = 20;
 const HTTP_NOT_FOUND = 404;
 /** The object already exists, or has changed since it was read. */
@@ -56,6 +58,9 @@ function ignoreStatus<T>(status: number, request: Promise<T>): Promise<T | undef
   });
 }
 
+/** Returns an object's key and value in a cache, or undefined to leave the object out. */
+type ToEntry<T> = (object: k8s.V1Node) => readonly [key: string, value: T] | undefined;
+
 export function toLeaseName(node: string): string {
   return `dmiod-node-${node}`;
 }
@@ -91,13 +96,7 @@ export class Api {
       list: () => Promise<unknown>,
       cache: Map<string, T>,
       parse: (object: k8s.V1Node) => T,
-    ) =>
-      this.inform(path, list, (object, isDeleted) => {
-        const name = object.metadata?.name ?? '';
-        if (isDeleted) cache.delete(name);
-        else cache.set(name, parse(object));
-        onChange();
-      });
+    ) => this.follow(path, list, cache, (o) => [o.metadata?.name ?? '', parse(o)], onChange);
     const base = `/apis/${GROUP}/${API_VERSION}`;
     const listCustom = (kind: typeof NODES) => () =>
       this.custom.listClusterCustomObject(kind, TIMEOUT);
@@ -111,24 +110,23 @@ export class Api {
   /** Like `watch`, for `persistentVolumes`, which only the controller may read. */
   watchPersistentVolumes(onChange: () => void): Promise<void> {
     const list = () => this.core.listPersistentVolume({}, TIMEOUT);
-    return this.inform('/api/v1/persistentvolumes', list, (object, isDeleted) => {
+    const toEntry: ToEntry<k8s.V1PersistentVolume> = (object) => {
       const { csi } = (object as k8s.V1PersistentVolume).spec ?? {};
-      if (csi?.driver !== DRIVER) return;
-      if (isDeleted) this.persistentVolumes.delete(csi.volumeHandle);
-      else this.persistentVolumes.set(csi.volumeHandle, object as k8s.V1PersistentVolume);
-      onChange();
-    });
+      if (csi?.driver !== DRIVER) return undefined;
+      return [csi.volumeHandle, object as k8s.V1PersistentVolume];
+    };
+    const path = '/api/v1/persistentvolumes';
+    return this.follow(path, list, this.persistentVolumes, toEntry, onChange);
   }
 
   /** Like `watch`, for `claims` and `namespaces`, which only the controller may read. */
   async watchClaims(onChange: () => void): Promise<void> {
+    const toEntry: ToEntry<object> = ({ metadata, spec }) => [
+      [metadata?.namespace, metadata?.name].filter(Boolean).join('/'),
+      { metadata: { ...metadata, managedFields: [] }, spec },
+    ];
     const follow = (plural: string, list: () => Promise<unknown>, cache: Map<string, object>) =>
-      this.inform(`/api/v1/${plural}`, list, ({ metadata, spec }, isDeleted) => {
-        const key = [metadata?.namespace, metadata?.name].filter(Boolean).join('/');
-        if (isDeleted) cache.delete(key);
-        else cache.set(key, { metadata: { ...metadata, managedFields: [] }, spec });
-        onChange();
-      });
+      this.follow(`/api/v1/${plural}`, list, cache, toEntry, onChange);
     const listClaims = () => this.core.listPersistentVolumeClaimForAllNamespaces({}, TIMEOUT);
     await Promise.all([
       follow('persistentvolumeclaims', listClaims, this.claims),
@@ -327,31 +325,67 @@ export class Api {
     throw new DriverError('ABORTED', `volume ${name} is being changed by others`);
   }
 
-  /** Starts an informer, and resolves after its first list. The client's informers stop after any error. */
-  private inform(
+  /**
+   * Keeps a cache up to date until the process ends, and resolves after the first list.
+   *
+   * A watch is never resumed. After a restore of etcd, the last `resourceVersion` lies in the future, and
+   * the server would accept it and send nothing. For that reason, a new list replaces the cache whenever a
+   * watch ends, which the client library also causes after 30 seconds of silence.
+   */
+  private follow<T>(
     path: string,
     list: () => Promise<unknown>,
+    cache: Map<string, T>,
+    toEntry: ToEntry<T>,
+    onChange: () => void,
+  ): Promise<void> {
+    const listed = Promise.withResolvers<undefined>();
+    const apply = (object: k8s.V1Node, isDeleted: boolean): void => {
+      try {
+        const entry = toEntry(object);
+        if (entry === undefined) return;
+        if (isDeleted) cache.delete(entry[0]);
+        else cache.set(...entry);
+      } catch (error) {
+        if (!(error instanceof ZodError)) throw error;
+        log.warn(`cannot parse ${path}/${object.metadata?.name}: ${error.message}`);
+      }
+    };
+    const listAndWatch = async (): Promise<void> => {
+      const { items, metadata } = (await list()) as k8s.V1NodeList;
+      cache.clear();
+      for (const object of items) apply(object, false);
+      onChange();
+      listed.resolve(undefined);
+      await this.watchOnce(path, metadata?.resourceVersion, (object, isDeleted) => {
+        apply(object, isDeleted);
+        onChange();
+      });
+    };
+    const warn = (error: unknown) => log.warn(`cannot watch ${path}: ${getErrorMessage(error)}`);
+    const run = async (): Promise<never> => {
+      for (;;) await Promise.all([listAndWatch().catch(warn), sleep(MIN_LIST_INTERVAL_MS)]);
+    };
+    void run();
+    return listed.promise;
+  }
+
+  /** Reports the changes after `resourceVersion`, until the watch ends, falls silent or fails. */
+  private async watchOnce(
+    path: string,
+    resourceVersion: string | undefined,
     onObject: (object: k8s.V1Node, isDeleted: boolean) => void,
   ): Promise<void> {
-    return new Promise((resolve) => {
-      const informer = k8s.makeInformer(this.config, path, async () => {
-        const result = (await list()) as k8s.V1NodeList;
-        setImmediate(resolve);
-        return result;
-      });
-      let timer: NodeJS.Timeout | undefined;
-      const start = (): void => void informer.start().catch(restart);
-      const restart = (error: unknown): void => {
-        log.warn(`cannot watch ${path}: ${getErrorMessage(error)}`);
-        clearTimeout(timer);
-        timer = setTimeout(start, WATCH_RETRY_MS);
-      };
-      informer.on('add', (object) => onObject(object, false));
-      informer.on('update', (object) => onObject(object, false));
-      informer.on('delete', (object) => onObject(object, true));
-      informer.on('error', restart);
-      start();
-    });
+    const ended = Promise.withResolvers<Error | null>();
+    const onEvent = (type: string, object: k8s.V1Node & { message?: string }): void => {
+      if (type === 'ERROR') ended.resolve(new Error(object.message));
+      else onObject(object, type === 'DELETED');
+    };
+    const watch = new k8s.Watch(this.config);
+    const request = await watch.watch(path, { resourceVersion }, onEvent, ended.resolve);
+    const error = await ended.promise;
+    request.abort();
+    if (error !== null && error.name !== 'TimeoutError') throw error;
   }
 }
 
