@@ -45,7 +45,8 @@ export class Agent {
     const daemon = new Daemon(options.control);
     const attacher = createAttacher(daemon);
     const scheduler = new Scheduler();
-    this.context = { options, daemon, attacher, scheduler, api: new Api(), labels: new Map() };
+    const state = { labels: new Map(), isDiskChecked: false };
+    this.context = { options, daemon, attacher, scheduler, api: new Api(), ...state };
     this.disk = new Disk(this.context);
   }
 
@@ -125,6 +126,7 @@ export class Agent {
     const disk = this.disk.check({ volumes: [...volumes.values()], devices, recorded });
     // dmiod restarts its mirrors by itself, and none may continue before the disk has been checked.
     if (disk === undefined) return;
+    this.context.isDiskChecked = true;
     for (const [name, volume] of volumes)
       new LocalVolume(this.context, name).schedule(volume, nodes, devices, disk);
     for (const { name, epoch } of devices.values()) {
@@ -136,7 +138,7 @@ export class Agent {
     const node = api.dmiodNodes.get(options.nodeName);
     // The controller would expire a report that arrives before the first renewal.
     if (node === undefined || this.renewedMs > -Infinity)
-      this.report(this.describeNode([...volumes.values()], disk));
+      this.report(this.describeNode([...volumes.values()], devices, disk));
     // Only a complete pass renews the Lease, so the Lease also expires if dmiod hangs.
     if (node !== undefined && performance.now() >= this.renewedMs + IDLE_MS)
       scheduler.start('lease', async () => {
@@ -176,13 +178,20 @@ export class Agent {
     );
   }
 
-  private describeNode(volumes: Volume[], disk: DiskReport): Partial<DmiodNode['status']> {
-    const { nodeName, host, port } = this.context.options;
+  private describeNode(
+    volumes: Volume[],
+    devices: Devices,
+    disk: DiskReport,
+  ): Partial<DmiodNode['status']> {
+    const { attacher, options } = this.context;
+    const { nodeName, host, port } = options;
+    const attached = [...devices.values()].filter((device) => attacher.find(device) !== undefined);
     return {
       address: `${isIPv6(host) ? `[${host}]` : host}:${port}`,
       runId: this.runId,
       unreachableNodes: this.prober.unreachableNodes,
       ...disk.fields,
+      attachedVolumes: attached.map(({ name }) => name).sort(),
       provisioned: rules.formatQuantity(rules.sumProvisionedBytes(volumes, nodeName)),
       legs: volumes.flatMap(({ spec }) => spec.legs).filter(({ node }) => node === nodeName).length,
       conditions: this.describeConditions('', disk.problem),

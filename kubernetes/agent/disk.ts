@@ -23,6 +23,7 @@ import * as rules from '../rules/volume.ts';
 import { log } from '../runtime.ts';
 import {
   getLegDir,
+  loadLabels,
   withdrawLeg,
   type AgentContext,
   type AgentOptions,
@@ -102,6 +103,7 @@ export class Disk {
     const { dataDir, nodeName } = this.options;
     await mkdir(getLegDir(this.options), { recursive: true, mode: 0o700 });
     const files = (await readdir(getLegDir(this.options))).sort();
+    await loadLabels(this.context, files);
     const identity = await this.identify(view, files);
     if (identity === undefined)
       return toProblem(

@@ -3,6 +3,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import { getErrorMessage } from '../../core/control/error.ts';
 import { isObsoleteFile } from '../rules/moves.ts';
+import { isLabelNewer, isOutdated } from '../rules/outdated.ts';
 import { log } from '../runtime.ts';
 import { deleteLegFile, type AgentContext } from './volume.ts';
 
@@ -21,12 +22,23 @@ export async function sweepStrayFiles(context: AgentContext): Promise<never> {
 async function sweep(context: AgentContext): Promise<void> {
   const { api, options } = context;
   const { legFiles = [], unknownFiles = [] } = api.dmiodNodes.get(options.nodeName)?.status ?? {};
-  if (unknownFiles.length === 0) return;
+  if (unknownFiles.length === 0 || !context.isDiskChecked) return;
   const dropped = await api.readDroppedLegs();
   // The list of unknown files is truncated.
   for (const file of new Set([...legFiles, ...unknownFiles])) {
-    if (!isObsoleteFile(api.volumes, file, dropped)) continue;
+    if (!isObsoleteFile(api.volumes, file, dropped) || isDisputed(context, file)) continue;
     log.info({ file }, 'delete the file of a leg that has been replaced or deleted');
     await deleteLegFile(context, file);
   }
+}
+
+/** Returns true if the volume's object is too old to tell that the file is obsolete. */
+function isDisputed({ api, labels }: AgentContext, file: string): boolean {
+  const label = labels.get(file);
+  const volume = label && api.volumes.get(label.volume);
+  return (
+    label !== undefined &&
+    volume !== undefined &&
+    (isOutdated(volume) || isLabelNewer(label, volume))
+  );
 }

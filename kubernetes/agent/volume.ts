@@ -4,20 +4,23 @@
  * The work is divided into lanes that never wait for each other. An unmount, a resize or a snapshot
  * can hang on a suspended mirror, and only the `record` and `role` lanes can end that suspension.
  */
-import { ignore, isOperationalError } from '../../core/base/expected-errors.ts';
+import { ignore, isOperationalError, isSystemError } from '../../core/base/expected-errors.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { mkdir } from 'node:fs/promises';
+import { mkdir, readFile } from 'node:fs/promises';
 import { dirname, join } from 'node:path';
+import { isDeepStrictEqual } from 'node:util';
 
 import type { CheckpointInfo } from '../../core/control/snapshots.ts';
 import type { DeviceStatus, LegReport } from '../../core/control/status.ts';
 import { REPLICA_LABEL } from '../../core/control/transfers.ts';
 import { isPrimary } from '../../core/failover/protocol.ts';
 import type { Api } from '../api/client.ts';
-import type { Leg, Nodes, Volume } from '../api/resources.ts';
+import { legLabelSchema } from '../api/resources.ts';
+import type { Leg, LegLabel, Nodes, Volume } from '../api/resources.ts';
 import { findShortage } from '../rules/cluster.ts';
 import { DriverError } from '../rules/error.ts';
 import * as rules from '../rules/node.ts';
+import { checkNotOutdated, isLabelNewer, isMirrorNewer, isOutdated } from '../rules/outdated.ts';
 import * as protocol from '../rules/protocol.ts';
 import { computeLegBytes, computeStoreBytes, describeMissingLegs } from '../rules/volume.ts';
 import {
@@ -69,13 +72,16 @@ export interface AgentContext {
   readonly daemon: Daemon;
   readonly attacher: Attacher;
   readonly scheduler: Scheduler;
-  /** The label that this process has last written for each leg ID. */
-  readonly labels: Map<string, string>;
+  /** The label of each leg file on this node, by the name of that file. */
+  readonly labels: Map<string, LegLabel>;
+  /** False until the first inspection of the disk has filled `labels`, or has failed. */
+  isDiskChecked: boolean;
 }
 
 /**
  * The tasks of one lane run one at a time.
  *
+ *     outdated  marks an object that is older than a label or the mirror on this node
  *     stage     the CSI calls that attach and mount the mirror
  *     role      starts and stops the mirror, and corrects `staged`
  *     file ID   creates, labels, grows and deletes a leg file of this node
@@ -89,7 +95,7 @@ export interface AgentContext {
  *     report    copies the mirror's status into that of the volume
  */
 type Lane =
-  | ('stage' | 'role' | `file ${string}`)
+  | ('outdated' | 'stage' | 'role' | `file ${string}`)
   | ('record' | 'failure' | 'probe' | `leg ${string}`)
   | ('content' | 'resize' | 'scrub' | 'report');
 
@@ -130,11 +136,24 @@ function accessDisk<T>({ scheduler }: AgentContext, access: () => Promise<T>): P
   return scheduler.enqueue('disk', access);
 }
 
+/** Makes `labels` match these leg files. Reads each label once, because only this process writes labels. */
+export async function loadLabels({ labels, options }: AgentContext, files: readonly string[]) {
+  for (const file of labels.keys()) if (!files.includes(file)) labels.delete(file);
+  for (const file of files.filter((name) => !labels.has(name))) {
+    // A missing or damaged label proves nothing, and is written again if the volume expects the leg.
+    const label = await readFile(getLabelPath(options, file), 'utf8')
+      .then((text) => legLabelSchema.safeParse(JSON.parse(text)).data)
+      .catch(ignore((error) => isSystemError(error) || error instanceof SyntaxError));
+    if (label !== undefined && !labels.has(file)) labels.set(file, label);
+  }
+}
+
 /** Deletes the export and the label of a leg, so that neither an adoption nor a recovery uses its file. */
 export async function withdrawLeg(context: AgentContext, name: string): Promise<void> {
   const label = getLabelPath(context.options, name);
   for (const file of [label, label + TEMPORARY_SUFFIX])
     await accessDisk(context, () => deleteLegPath(file));
+  context.labels.delete(name);
   await context.daemon.remove(name);
 }
 
@@ -168,6 +187,13 @@ export class LocalVolume implements protocol.Ports {
       this.context.scheduler.start(toLaneKey(this.name, 'role'), () => this.removeMirror());
       return;
     }
+    if (isOutdated(volume)) return;
+    if (this.isNewerThan(volume, mirror)) {
+      this.context.scheduler.start(toLaneKey(this.name, 'outdated'), () =>
+        this.markOutdated(mirror),
+      );
+      return;
+    }
     const view = this.toView(volume, nodes, mirror, this.isStaging());
     const tasks = disk.problem === '' ? this.listFileTasks(view, devices) : [];
     tasks.push(['role', rules.planRole(view) !== undefined, () => this.updateRole()]);
@@ -176,6 +202,27 @@ export class LocalVolume implements protocol.Ports {
       tasks.push(...this.listPrimaryTasks({ ...view, mirror }, devices));
     for (const [lane, isNeeded, run] of tasks)
       if (isNeeded) this.context.scheduler.start(toLaneKey(this.name, lane), run);
+  }
+
+  /** Returns true if a label on this node, or the mirror, comes from a later state than `volume`. */
+  private isNewerThan(volume: Volume, mirror?: DeviceStatus, labels = this.listLabels()): boolean {
+    if (mirror !== undefined && isMirrorNewer(mirror, volume)) return true;
+    return labels.some((label) => isLabelNewer(label, volume));
+  }
+
+  private listLabels(): LegLabel[] {
+    return [...this.context.labels.values()].filter(({ volume }) => volume === this.name);
+  }
+
+  /** Marks the object if the server's version is older too, and returns that version. */
+  private markOutdated(mirror: DeviceStatus | undefined): Promise<Volume> {
+    // A label that is written during the request could be newer than the server's answer.
+    const labels = this.listLabels();
+    return this.update((volume) =>
+      !isOutdated(volume) && this.isNewerThan(volume, mirror, labels)
+        ? { newerNode: this.node }
+        : undefined,
+    );
   }
 
   private isOwnActiveLeg({ leg, state }: DeviceStatus['legs'][number]): boolean {
@@ -295,13 +342,13 @@ export class LocalVolume implements protocol.Ports {
       if (isKept ? isPrimary(view.volume, this.node, epoch) : !rules.needsRestart(view))
         return protocol.updateAsPrimary(this, epoch, markStaged);
       if (rules.canStart(view.volume, view.nodes)) return this.takeOver(markStaged);
-      const reason = describeMissingLegs(view.volume);
+      const reason = describeMissingLegs(view.volume, view.nodes);
       throw new DriverError('FAILED_PRECONDITION', `cannot start volume ${this.name}: ${reason}`);
     });
     const mirror = await waitFor(
       async () => [await this.readMirror()].find(rules.isServing),
       () =>
-        `volume ${this.name} waits: ${describeMissingLegs(api.volumes.get(this.name) ?? volume)}`,
+        `volume ${this.name} waits: ${describeMissingLegs(api.volumes.get(this.name) ?? volume, api.getNodes())}`,
     );
     // No space has been promised to the snapshot that a restore has received.
     if (volume.spec.source !== undefined && (mirror.snapshots?.count ?? 0) > 0)
@@ -392,11 +439,19 @@ export class LocalVolume implements protocol.Ports {
     return { node: this.node, nodes, volume, mirror, isAttached, isStaging };
   }
 
+  /** @throws DriverError with code FAILED_PRECONDITION if the object is outdated */
   private async readView(): Promise<rules.View> {
+    const { context } = this;
+    await waitFor(
+      () => context.isDiskChecked || undefined,
+      () => `node ${this.node} has not checked its disk yet`,
+    );
     // Ask this first, because a call that ends during the reads may have attached the mirror.
     const isStaging = this.isStaging();
-    const volume = await this.context.api.readVolume(this.name);
-    return this.toView(volume, this.context.api.getNodes(), await this.readMirror(), isStaging);
+    const volume = await context.api.readVolume(this.name);
+    const mirror = await this.readMirror();
+    checkNotOutdated(this.isNewerThan(volume, mirror) ? await this.markOutdated(mirror) : volume);
+    return this.toView(volume, context.api.getNodes(), mirror, isStaging);
   }
 
   private async takeOver(prepare: protocol.StatusChange): Promise<Volume> {
@@ -440,9 +495,10 @@ export class LocalVolume implements protocol.Ports {
     return this.toUri(leg.node, toExportName(volume, leg));
   }
 
-  private planLabel(volume: Volume, leg: Leg): string | undefined {
-    const label = rules.formatLabel(volume, leg);
-    return label === this.context.labels.get(leg.id) ? undefined : label;
+  private planLabel(volume: Volume, leg: Leg): LegLabel | undefined {
+    const label = rules.buildLabel(volume, leg);
+    const current = this.context.labels.get(toExportName(volume, leg));
+    return isDeepStrictEqual(label, current) ? undefined : label;
   }
 
   private async updateLegFile(leg: Leg): Promise<void> {
@@ -458,16 +514,15 @@ export class LocalVolume implements protocol.Ports {
     if (action === undefined && label !== undefined) {
       await accessDisk(this.context, async () => {
         await mkdir(dirname(labelPath), { recursive: true });
-        await writeFileAtomic(labelPath, Buffer.from(label));
+        await writeFileAtomic(labelPath, Buffer.from(`${JSON.stringify(label)}\n`));
       });
-      this.context.labels.set(leg.id, label);
+      this.context.labels.set(name, label);
     }
     if (action === undefined) return;
     log.info({ volume: this.name, leg: leg.id }, `${action} the leg file`);
     if (action === 'delete') {
       const isKept = view.volume.status.diverged.includes(leg.id) && !isDisposable(view.volume);
       await (isKept ? withdrawLeg : deleteLegFile)(this.context, name);
-      this.context.labels.delete(leg.id);
       await this.update(({ status }) => ({ legs: { ...status.legs, [leg.id]: 'deleted' } }));
       return;
     }

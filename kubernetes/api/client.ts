@@ -9,6 +9,7 @@ import * as k8s from '@kubernetes/client-node';
 import { ZodError } from 'zod';
 
 import { DriverError } from '../rules/error.ts';
+import { checkNotOutdated } from '../rules/outdated.ts';
 import type { StatusChange } from '../rules/protocol.ts';
 import { findUnreachableNodes } from '../rules/nodes.ts';
 import { fillMissingStatus, isDriverReady, LEASE_SECONDS } from '../rules/volume.ts';
@@ -215,11 +216,15 @@ export class Api {
     await ignoreStatus(HTTP_NOT_FOUND, this.custom.deleteClusterCustomObject(request, TIMEOUT));
   }
 
-  /** Changes the status by compare-and-swap. After a conflict, `change` is called again. */
+  /**
+   * Changes the status by compare-and-swap. After a conflict, `change` is called again.
+   * @throws DriverError with code FAILED_PRECONDITION if the object is outdated, except for its summary
+   */
   updateStatus(name: string, change: StatusChange): Promise<Volume> {
     return this.compareAndSwap(name, (volume) => {
       const fields = change(volume);
       if (fields === undefined) return undefined;
+      if (fields.summary === undefined) checkNotOutdated(volume);
       const status = { ...volume.status, ...fields, revision: volume.status.revision + 1 };
       const request = { ...VOLUMES, name, body: { ...volume, status } };
       return this.custom.replaceClusterCustomObjectStatus(request, TIMEOUT);
@@ -234,6 +239,7 @@ export class Api {
     return this.compareAndSwap(name, (volume) => {
       const fields = change(volume);
       if (fields === undefined) return undefined;
+      checkNotOutdated(volume);
       const body = { ...volume, spec: { ...volume.spec, ...fields } };
       return this.custom.replaceClusterCustomObject({ ...VOLUMES, name, body }, TIMEOUT);
     });

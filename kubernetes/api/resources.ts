@@ -76,6 +76,8 @@ export const volumeSpecSchema = z.object({
 /** The file that describes a leg on its node. `epoch` and `generation` tell which label is newer. */
 export const legLabelSchema = z.object({
   volume: z.string(),
+  /** The UID of the DmiodVolume, because `generation` starts again in a recovered object. */
+  uid: z.string().optional(),
   id: z.string(),
   epoch: count,
   generation: count,
@@ -109,6 +111,12 @@ export const volumeStatusSchema = z.object({
     .boolean()
     .default(false)
     .describe('An administrator has listed an outdated leg, and no mirror has started since.'),
+  newerNode: z
+    .string()
+    .default('')
+    .describe(
+      'A node that knows a later state than this object, which therefore needs recover.sh.',
+    ),
   resyncing: names.describe('The legs that are being resynced, repaired or reconnected.'),
   resync: z.string().default('').describe('The progress of the resync.'),
   provisioned: z.boolean().default(false).describe('The mirror has its first content.'),
@@ -151,6 +159,7 @@ export const nodeStatusSchema = z.object({
   lostLegs: names.describe('The IDs of the legs whose file or export has disappeared.'),
   legFiles: names.describe('The legs that dmiod exports here, as VOLUME.LEG_ID.'),
   unknownFiles: names.describe('The leg files that no volume expects here.'),
+  attachedVolumes: names.describe('The volumes that are attached here for a pod.'),
   diskId: z.string().default('').describe('Identifies the disk on which this node stores legs.'),
   filesystemId: z.string().default('').describe('Recognizes that disk if it has been emptied.'),
   runId: z.string().default('').describe('Changes when dmiod or the agent restarts.'),

@@ -12,6 +12,7 @@ import { IDENTITY, serve } from '../csi/server.ts';
 import * as rules from '../rules/cluster.ts';
 import * as moves from '../rules/moves.ts';
 import { hasNodeLeft, isNodeLost } from '../rules/nodes.ts';
+import { isOutdated } from '../rules/outdated.ts';
 import { CLONE_PREFIX, isDisposable, isNew, isOnFullDisk, toExportName } from '../rules/volume.ts';
 import { ifChanged, log, Scheduler } from '../runtime.ts';
 import { Admission } from './admission.ts';
@@ -85,6 +86,9 @@ export class Controller {
         start('delete', () => this.api.deleteVolume(volume));
         continue;
       }
+      if (!isDeepStrictEqual(status.summary, rules.summarize(volume, cluster.nodes)))
+        start('summary', () => this.updateSummary(name));
+      if (isOutdated(volume)) continue;
       const change = this.planSpec(cluster, volume);
       if (change !== undefined) start('spec', () => this.updateSpec(name, addsLeg(volume, change)));
       if (rules.planStoreGrowth(cluster, volume)) start('store', () => this.growStore(name));
@@ -95,8 +99,6 @@ export class Controller {
       else this.obstacles.delete(name);
       if (metadata.annotations?.[ACCEPT_DATA_LOSS] !== undefined)
         start('accept', () => this.acceptDataLoss(name));
-      if (!isDeepStrictEqual(status.summary, rules.summarize(volume, cluster.nodes)))
-        start('summary', () => this.updateSummary(name));
       for (const snapshot of spec.snapshots.filter((item) => item.startsWith(CLONE_PREFIX))) {
         if (isCloneDone(this.api.volumes.get(snapshot.slice(CLONE_PREFIX.length))))
           start(snapshot, () => this.removeCloneSnapshot(name, snapshot));

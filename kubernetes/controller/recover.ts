@@ -1,11 +1,11 @@
 /**
- * Implements `dmiod-csi recover`, which ../recover.sh runs after the loss of the cluster's objects.
+ * Implements `dmiod-csi recover`, which ../recover.sh runs after the loss or the restore of the cluster's objects.
  *
  * A label can be outdated, so it never lists a leg. The volume is created without a status, and starts
  * only if the superblocks show that no absent leg can be newer, or after `accept-data-loss`. For the
  * same reason, the labels cannot tell that a volume will start, so the command waits until it has.
  *
- * Objects that exist are never changed, because they are newer than any copy.
+ * A DmiodVolume that is older than the labels is replaced. No other existing object is changed.
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 
@@ -14,16 +14,19 @@ import { Api, TIMEOUT } from '../api/client.ts';
 import { ACCEPT_DATA_LOSS, GROUP } from '../api/resources.ts';
 import { legLabelSchema, type LegLabel, type Volume } from '../api/resources.ts';
 import { summarize } from '../rules/cluster.ts';
+import { isLabelNewer, isOutdated } from '../rules/outdated.ts';
 import { isDisposable, isNodeReady } from '../rules/volume.ts';
 import * as binding from './binding.ts';
 import { findPodVolumes } from './controller.ts';
 
 /**
  * This annotation lets a second run print the missing objects again, and spares all other volumes.
- * Its value is EPOCH.GENERATION of the label from which the volume was created.
+ * Its value is EPOCH.GENERATION of the newest label that existed when the volume was created.
  */
 const RECOVERED = `${GROUP}/recovered`;
 const POLL_MS = 200;
+/** The time that agents get to correct their reports, which a restore of etcd has set back too. */
+const REPORT_WAIT_MS = 15_000;
 
 export interface RecoverOptions {
   readonly acceptMissingLegs: boolean;
@@ -35,7 +38,7 @@ type FoundLeg = LegLabel & { readonly node: string };
 type Version = Pick<LegLabel, 'epoch' | 'generation'>;
 
 /**
- * Creates the missing DmiodVolumes, and prints their missing objects for `kubectl apply`. Returns true
+ * Creates the missing and outdated DmiodVolumes, and prints their missing objects for `kubectl apply`. Returns true
  * if no file was skipped, and every volume of the cluster has started and has its claim.
  * @param input one line for each leg file, with the node's present name, a space and the label,
  *   or NODE:FILE if the label is missing
@@ -60,17 +63,21 @@ function compareVersions(a: Version, b: Version): number {
   return a.epoch - b.epoch || a.generation - b.generation;
 }
 
-/** Returns true if an earlier run has created the volume from an older label, and nothing uses it yet. */
-function isSuperseded({ metadata, status }: Volume, label: LegLabel): boolean {
-  const version = metadata.annotations?.[RECOVERED];
-  if (version === undefined || status.inSync.length > 0 || status.staged) return false;
-  const [epoch = 0, generation = 0] = version.split('.').map(Number);
+/** Returns true if the object is marked as outdated, or has never started and comes from no label as new as this. */
+function isSuperseded(volume: Volume, label: LegLabel): boolean {
+  const { metadata, status } = volume;
+  if (isOutdated(volume)) return true;
+  if (status.inSync.length > 0 || status.staged || !status.provisioned || isDisposable(volume))
+    return false;
+  const [epoch = 0, generation = 0] =
+    metadata.annotations?.[RECOVERED]?.split('.').map(Number) ?? [];
   return compareVersions(label, { epoch, generation }) > 0;
 }
 
 class Recovery {
   private readonly api = new Api();
   private readonly options: RecoverOptions;
+  private readonly startMs = performance.now();
   /** The volumes that this run or an earlier one has created, starting with the newest label. */
   private readonly recovered: Volume[] = [];
   /** The volumes that need the administrator, so that waiting for them would not help. */
@@ -103,17 +110,20 @@ class Recovery {
 
   private async recoverVolume(newest: FoundLeg, found: readonly FoundLeg[]): Promise<void> {
     const { api } = this;
-    const { volume: name, spec, epoch, generation } = newest;
+    const { volume: name, epoch, generation } = newest;
     const existing = await api.findVolume(name);
-    if (existing === undefined) {
-      const pods = await this.listRunningPods(name);
-      // The new record would depose the mirror that still serves these pods.
-      if (pods.length > 0) {
-        this.fail(name, `is IN USE. Stop these pods, and try again: ${pods.join(', ')}`);
+    // A takeover through the old object gives a label the highest epoch, but leaves it the old legs.
+    const newer = existing && found.find((label) => isLabelNewer(label, existing));
+    const source = newer ?? newest;
+    const { spec } = source;
+    if (existing === undefined || newer !== undefined || isSuperseded(existing, newest)) {
+      const advice = await this.describeUse(name, existing);
+      // The new record would depose the mirror that still serves the pods.
+      if (advice !== undefined) {
+        this.fail(name, `is IN USE. ${advice}`);
         return;
       }
-    } else if (isSuperseded(existing, newest)) {
-      await api.deleteVolume(existing);
+      if (existing !== undefined) await api.deleteVolume(await api.readVolume(name));
     }
     const legs = spec.legs.map((leg) => {
       return { ...leg, node: found.find(({ id }) => id === leg.id)?.node ?? leg.node };
@@ -126,7 +136,22 @@ class Recovery {
     }
     if (volume.metadata.annotations?.[RECOVERED] === undefined) return;
     this.recovered.push(volume);
-    if (volume.status.inSync.length === 0) await this.checkLegs(newest, found);
+    if (volume.status.inSync.length === 0) await this.checkLegs(source, found);
+  }
+
+  /** Says which pods to stop, or returns undefined if nothing uses the volume. */
+  private async describeUse(name: string, existing?: Volume): Promise<string | undefined> {
+    // The pods of a restored cluster are as outdated as its volumes.
+    const pods = existing === undefined ? await this.listRunningPods(name) : [];
+    if (pods.length > 0) return `Stop these pods, and try again: ${pods.join(', ')}`;
+    for (;;) {
+      const nodes = [...this.api.getNodes().values()];
+      const user = nodes.find((node) => node.isReady && node.status.attachedVolumes.includes(name));
+      if (user === undefined) return undefined;
+      if (performance.now() > this.startMs + REPORT_WAIT_MS)
+        return `Stop the pods that use it on node ${user.name}, and try again`;
+      await sleep(POLL_MS);
+    }
   }
 
   private async listRunningPods(name: string): Promise<string[]> {
@@ -149,7 +174,7 @@ class Recovery {
     if (missing.length === 0) return;
     const lack = `the legs from ${missing.map(({ node }) => node).join(', ')}`;
     const chosen = found.find(({ id }) =>
-      found.every((l) => l.epoch < epoch || l.inSync.includes(id)),
+      found.every((l) => l.epoch !== epoch || l.inSync.includes(id)),
     );
     if (chosen === undefined) {
       const reason = `because the others are STALE. See: kubectl describe dmiodvolume ${volume}`;
@@ -233,12 +258,15 @@ class Recovery {
   private findProblem(name: string): string | undefined {
     const volume = this.api.volumes.get(name);
     if (volume === undefined) return 'No node has one of its legs. Bring back the missing nodes';
+    // The cache may still have the object that this run has replaced.
+    const created = this.recovered.find(({ metadata }) => metadata.name === name) ?? volume;
     const nodes = this.api.getNodes();
     const { state, message } = summarize(volume, nodes);
     if (state === 'Unavailable') return message;
     // Only a mirror that serves I/O reports its size.
     const isRunning = volume.status.sizeBytes > 0 && isNodeReady(nodes, volume.status.primary);
-    if (isRunning || state === 'Deleting') return undefined;
+    if (created.metadata.uid === volume.metadata.uid && (isRunning || state === 'Deleting'))
+      return undefined;
     return `No node runs its mirror. See: kubectl describe dmiodvolume ${name}`;
   }
 

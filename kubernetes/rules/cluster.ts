@@ -1,6 +1,7 @@
 // The controller's decisions: placement, the replacement of legs, failover and the summary.
 import type { Leg, NodeInfo, Nodes, Volume, VolumeStatus } from '../api/resources.ts';
 import { ACCEPT_DATA_LOSS } from '../api/resources.ts';
+import { describeOutdated, isOutdated } from './outdated.ts';
 import {
   computePromisedBytes,
   computeStoreBytes,
@@ -255,6 +256,15 @@ type Summary = NonNullable<VolumeStatus['summary']>;
 /** Returns the columns for kubectl, and the message that the claim gets as an event. */
 export function summarize(volume: Volume, nodes: Nodes): Summary {
   const { spec, status } = volume;
+  const size = formatQuantity(spec.sizeBytes);
+  // Any further advice would be about legs that the volume may no longer have.
+  if (isOutdated(volume))
+    return {
+      state: 'Unavailable',
+      message: describeOutdated(volume),
+      size,
+      inSync: `?/${spec.legCount}`,
+    };
   const [state, text] = describeState(volume, nodes);
   const lost = Object.keys(status.snapshots).filter((name) => status.snapshots[name]?.lost);
   const isExpanding = status.sizeBytes > 0 && status.sizeBytes < spec.sizeBytes;
@@ -284,7 +294,7 @@ export function summarize(volume: Volume, nodes: Nodes): Summary {
   return {
     state,
     message: sentences.filter((sentence) => sentence !== '').join('. '),
-    size: formatQuantity(spec.sizeBytes),
+    size,
     inSync: `${getHealthyLegs(volume, nodes).length}/${spec.legCount}`,
   };
 }
@@ -325,7 +335,7 @@ function describeOutdatedLegs(volume: Volume, nodes: Nodes): string {
     ? `The volume tries to start from the outdated leg on ${join(getListedLegs(volume))}. ` +
       'That fails if a resync of the leg was interrupted, or if another leg is newer. ' +
       `In that case, the volume needs a leg on one of these nodes: ${join(unlisted)}`
-    : `The volume waits, because ${describeMissingLegs(volume)}`;
+    : `The volume waits, because ${describeMissingLegs(volume, nodes)}`;
   const command = `kubectl annotate dmiodvolume ${metadata.name} ${ACCEPT_DATA_LOSS}`;
   const remedies = unlisted
     .filter((leg) => isLegAvailable(nodes, leg))

@@ -16,6 +16,7 @@ import {
   findDiskProblem,
   getAvailableListedLegs,
   getListedLegs,
+  hasRecord,
   isDisposable,
   isLegAvailable,
   isLegLost,
@@ -204,13 +205,13 @@ export function planLegFile(
 }
 
 /** Returns a leg's label. A volume that has not started keeps its old labels, which know more. */
-export function formatLabel({ metadata, spec, status }: Volume, { id }: Leg): string | undefined {
-  const { name: volume, generation = 0 } = metadata;
+export function buildLabel(volume: Volume, { id }: Leg): LegLabel | undefined {
+  if (!hasRecord(volume)) return undefined;
+  const { metadata, spec, status } = volume;
+  const { name, uid, generation = 0 } = metadata;
   const { epoch, inSync } = status;
-  if (!status.provisioned || inSync.length === 0 || status.lossAccepted) return undefined;
   const legs = spec.legs.filter((leg) => !isRetired(status, leg.id));
-  const label: LegLabel = { volume, id, epoch, generation, inSync, spec: { ...spec, legs } };
-  return `${JSON.stringify(label)}\n`;
+  return { volume: name, uid, id, epoch, generation, inSync, spec: { ...spec, legs } };
 }
 
 export interface LegAction {

@@ -5,14 +5,7 @@
 import * as core from '../../core/failover/protocol.ts';
 import type { Volume, VolumeStatus } from '../api/resources.ts';
 import { DriverError } from './error.ts';
-import {
-  describeMissingLegs,
-  isDisposable,
-  isLegComplete,
-  isRetired,
-  isUnlistedMember,
-  parseLegId,
-} from './volume.ts';
+import { isDisposable, isLegComplete, isRetired, isUnlistedMember, parseLegId } from './volume.ts';
 
 export type StatusChange = core.StatusChange<Volume>;
 
@@ -32,7 +25,8 @@ const PROTOCOL = new core.FailoverProtocol<Volume>({
   },
   createDeposedError: ({ metadata }) =>
     new DriverError('ABORTED', `volume ${metadata.name} has been taken over`),
-  createBlockedError: (volume) => new DriverError('ABORTED', describeMissingLegs(volume)),
+  createBlockedError: ({ metadata }) =>
+    new DriverError('ABORTED', `the mirror of ${metadata.name} has no up-to-date leg`),
 });
 
 export const updateAsPrimary = PROTOCOL.updateAsPrimary.bind(PROTOCOL);

@@ -96,6 +96,11 @@ export function fillMissingStatus(volume: Volume): Volume {
   return { ...volume, status: { ...status, legs, snapshots, provisioned: true } };
 }
 
+/** Returns true if a mirror has listed its legs in this object, which a recovered object has to wait for. */
+export function hasRecord({ status }: Volume): boolean {
+  return status.provisioned && status.inSync.length > 0 && !status.lossAccepted;
+}
+
 /** Returns true if nothing needs the volume's data anymore. This never becomes false again. */
 export function isDisposable({ spec, status }: Volume): boolean {
   return spec.deleted && spec.snapshots.length === 0 && !status.staged;
@@ -192,10 +197,20 @@ export function sumProvisionedBytes(volumes: readonly Volume[], node: string): n
   return volumes.reduce((sum, volume) => sum + countLegs(volume) * computePromisedBytes(volume), 0);
 }
 
-/** Says which nodes must return before the volume can start, and what else can be done. */
-export function describeMissingLegs(volume: Volume): string {
-  const required = getListedLegs(volume).map(({ node }) => node);
-  if (required.length === 0)
+/** Says what keeps each listed leg from starting the volume, and what can be done about that. */
+export function describeMissingLegs(volume: Volume, nodes: Nodes): string {
+  const legs = getListedLegs(volume);
+  if (legs.length === 0)
     return 'no leg is known to be up to date. Bring back all legs, and delete any leg file that is blank';
-  return `no up-to-date leg is available. Bring back one of these nodes: ${required.join(', ')}`;
+  const advise = (leg: Leg): string => {
+    if (!isNodeReady(nodes, leg.node)) return 'Bring back one of these nodes';
+    if (findDiskProblem(nodes, leg.node) !== undefined)
+      return 'Repair the disk of one of these nodes';
+    if (!isLegLost(nodes, leg)) return 'Check the connection to these nodes';
+    return 'If etcd has been restored, run kubernetes/recover.sh, because the leg is gone from these nodes';
+  };
+  const sentences = [...Map.groupBy(legs, advise)].map(
+    ([advice, group]) => `${advice}: ${group.map(({ node }) => node).join(', ')}`,
+  );
+  return ['no up-to-date leg is available', ...sentences].join('. ');
 }

@@ -230,6 +230,11 @@ spec:
                     An administrator has listed an outdated leg, and no mirror
                     has started since.
                   type: boolean
+                newerNode:
+                  description: >-
+                    A node that knows a later state than this object, which
+                    therefore needs recover.sh.
+                  type: string
                 resyncing:
                   description: The legs that are being resynced, repaired or reconnected.
                   items:
@@ -421,6 +426,11 @@ spec:
                   type: array
                 unknownFiles:
                   description: The leg files that no volume expects here.
+                  items:
+                    type: string
+                  type: array
+                attachedVolumes:
+                  description: The volumes that are attached here for a pod.
                   items:
                     type: string
                   type: array

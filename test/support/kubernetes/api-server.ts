@@ -3,7 +3,7 @@
 // garbage or removes the finalizers of claims.
 import { spawn } from 'node:child_process';
 import { randomBytes } from 'node:crypto';
-import { mkdirSync, readFileSync, writeFileSync } from 'node:fs';
+import { cpSync, mkdirSync, readFileSync, renameSync, rmSync, writeFileSync } from 'node:fs';
 import { get } from 'node:https';
 import { join } from 'node:path';
 
@@ -100,6 +100,22 @@ export class ApiServer {
 
   resume(): void {
     this.server?.signal('SIGCONT');
+  }
+
+  /** Copies etcd's data directory at one instant. */
+  backUp(): void {
+    if (this.etcd !== undefined) pauseProcess(this.etcd.pid);
+    cpSync(join(this.dir, 'etcd'), join(this.dir, 'etcd.backup'), { recursive: true });
+    this.etcd?.signal('SIGCONT');
+  }
+
+  /** Restarts etcd and the server from the copy that `backUp` has made, and uses up that copy. */
+  async restore(): Promise<void> {
+    await this.stop();
+    for (const name of ['etcd', 'etcd:1', 'etcd:2'])
+      rmSync(join(this.dir, name), { recursive: true, force: true });
+    renameSync(join(this.dir, 'etcd.backup'), join(this.dir, 'etcd'));
+    await this.startProcesses();
   }
 
   async stop(): Promise<void> {

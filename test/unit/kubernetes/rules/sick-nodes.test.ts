@@ -222,3 +222,17 @@ describe('a volume that stays on a node without a leg', () => {
     expect(moves.planLocalLeg(cluster, createVolume(staged), 'new')).toBeUndefined();
   });
 });
+
+it.each([
+  [
+    'has lost its leg',
+    { lostLegs: [A] },
+    /recover\.sh, because the leg is gone from these nodes: a\./,
+  ],
+  ['has a failed disk', NO_DISK, /Repair the disk of one of these nodes: a\./],
+])('does not advise bringing back a node that is up, but %s', (_, status, advice) => {
+  const { nodes } = createCluster(createNode('a', {}, status), createNode('b', { isReady: false }));
+  const { message } = summarize(createVolume(), nodes);
+  expect(message).toMatch(advice);
+  expect(message).toMatch(/Bring back one of these nodes: b(\.|$)/);
+});
