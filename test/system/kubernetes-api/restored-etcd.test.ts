@@ -2,6 +2,7 @@
 import { readdirSync, readFileSync } from 'node:fs';
 import { basename, join } from 'node:path';
 
+import { buildLabel } from '../../../kubernetes/rules/node.ts';
 import { needs } from '../../support/capabilities.ts';
 import { CUSTOM, expectFilled, fill, MIB, useCluster } from '../../support/kubernetes/fixture.ts';
 import type { TestNode } from '../../support/kubernetes/fixture.ts';
@@ -31,12 +32,11 @@ describe('after a restore of etcd', () => {
 
   async function waitForLabels(name: string): Promise<void> {
     const cluster = getCluster();
-    const { metadata, spec, status } = await cluster.readVolume(name);
-    const version = `"epoch":${status.epoch},"generation":${metadata.generation},`;
+    const volume = await cluster.readVolume(name);
+    const legs = volume.spec.legs.filter(({ retiring }) => retiring !== true);
     await cluster.waitUntil('the labels are up to date', () => {
       const labels = cluster.nodes.flatMap((node) => readLabels(node, name));
-      const count = spec.legs.filter(({ retiring }) => retiring !== true).length;
-      return labels.filter((label) => label.includes(version)).length === count;
+      return legs.every((leg) => labels.includes(`${JSON.stringify(buildLabel(volume, leg))}\n`));
     });
   }
 
