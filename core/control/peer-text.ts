@@ -49,14 +49,14 @@ export function describeSilence(hosts: readonly string[], { silentHosts }: PeerF
 /** Explains why the volume `name` cannot continue without `hosts` unless the operator accepts a loss. */
 export function adviseOnDoubt(name: string, hosts: readonly string[]): Advice {
   const lost = `host ${hosts.join(' and host ')}`;
-  const reason = `${lost} may have newer data, because ${name} has not been connected to it since the boot`;
+  const reason = `${lost} may have newer data, because it may have continued alone since ${name} was last connected to it`;
   return adviseOnNewerData(name, hosts, reason);
 }
 
 /** Continues `reason`, which says why only `hosts` may have the latest writes, with the two ways to go on. */
 export function adviseOnNewerData(name: string, hosts: readonly string[], reason: string): Advice {
   return advise(
-    `${reason}. Bring it back`,
+    `${reason}. Bring that host back`,
     'If it is permanently lost, and you accept the loss of any writes that only it has',
     hosts
       .map((host) => `dmio failover ${host} ${shellQuote(name)} --accept-data-loss`)

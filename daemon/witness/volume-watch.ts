@@ -17,6 +17,7 @@ import {
 import { isActiveState } from '../../core/mirror/legs/leg-state.ts';
 import { parsePeerUri } from '../../core/nbd/uri.ts';
 import { describeError } from '../host/os/system-error.ts';
+import { forgetContacts } from '../nbd/remote/contacts.ts';
 import { getHostName, listOtherPeers } from '../nbd/remote/peers.ts';
 import type { Device } from '../devices/device.ts';
 import type { Forwarding } from '../devices/forwarding.ts';
@@ -195,7 +196,8 @@ export class VolumeWatch {
     // A host that answers can also be unable to mark its leg as outdated.
     const hasWaited = this.waitingSince !== null && this.beat - this.waitingSince >= delay;
     if (lost.length > 0 || waitsFor.some(isLost) || hasWaited) {
-      await this.witness.checkVote(device.currentLegs.writer.number);
+      const vote = this.witness.checkVote(device.currentLegs.writer.number);
+      await rememberRefusal(vote, device.recordWriter.legPaths);
       // This only saves the wait for the leg timeout.
       for (const { leg } of lost)
         await device.runner.call('report-host-lost', { leg }).catch(ignore(isControlError));
@@ -215,7 +217,7 @@ export class VolumeWatch {
   /** The step of a forwarding host. */
   private async watchServer(forwarding: Forwarding): Promise<void> {
     const { heartbeats } = this.context;
-    const { host, epoch } = forwarding.record;
+    const { host, epoch, legs } = forwarding.record;
     if (forwarding.ownLegs.length === 0) return;
     // A host that won the vote but could not start the mirror would also stop a server that still runs.
     await this.context.checkStateDir();
@@ -235,7 +237,7 @@ export class VolumeWatch {
     await this.checkCanServe(forwarding);
     this.isTakingOver = true;
     try {
-      await this.witness.takeOver({ host, epoch });
+      await rememberRefusal(this.witness.takeOver({ host, epoch }), legs);
     } finally {
       this.isTakingOver = false;
     }
@@ -315,6 +317,18 @@ export class VolumeWatch {
       },
     };
   }
+}
+
+/**
+ * Waits for a request to the witness. If the witness has let another host continue, `dmio failover` must
+ * not forget that when the witness is down, until one of the `legs` has been connected across hosts again.
+ */
+async function rememberRefusal(request: Promise<void>, legs: readonly string[]): Promise<void> {
+  await request.catch((error: unknown) => {
+    if (isControlError(error) && ['would-lose-data', 'taken-over'].includes(error.code))
+      forgetContacts(legs);
+    throw error;
+  });
 }
 
 function toSummary(mirror: Mirror): string {

@@ -437,10 +437,12 @@ it.concurrent.each(
   }),
 );
 
-it.concurrent.each([
-  ['forwarding', 'b', 'a'],
-  ['serving', 'a', 'b'],
-] as const)(
+it.concurrent.each(
+  select(1, [
+    ['forwarding', 'b', 'a'],
+    ['serving', 'a', 'b'],
+  ]),
+)(
   'fails over to the %s host after a blackout, because the witness lists its leg',
   (_, survivor, lost) =>
     WitnessPair.run(root, async (pair) => {
@@ -460,6 +462,32 @@ it.concurrent.each([
       expect((await host.read())[BLOCK_OFFSET]).toBe(7);
       await bringBack();
       expect(await pair.waitForHealth()).toBe(survivor);
+    }),
+);
+
+it.concurrent.each(
+  select(1, [
+    ['serving', 'a', 'b'],
+    ['forwarding', 'b', 'a'],
+  ]),
+)(
+  'remembers on the former %s host that its leg is stale, when the witness is down',
+  (_, staleName, freshName) =>
+    WitnessPair.run(root, async (pair) => {
+      const [stale, fresh] = [pair[staleName], pair[freshName]];
+      await pair.startWriter(fresh);
+      const wakeStale = await pair.lose(stale, 'hangs');
+      await pair.waitUntil('the other host continues', () => pair.hasContinued(fresh));
+      const wakeFresh = await pair.lose(fresh, 'hangs');
+      const repair = pair.network.cut(freshName);
+      await wakeStale();
+      await pair.waitForReason(stale, /given the volume to|latest writes/);
+      const { conditions } = await stale.status();
+      expect(conditions.map(({ command }) => command)).not.toContain(`dmio failover ${freshName}`);
+      await pair.etcd.kill();
+      expect((await stale.dmio(`failover ${freshName}`)).stdout).toContain('may have newer data');
+      repair();
+      await Promise.all([wakeFresh(), pair.etcd.start()]);
     }),
 );
 

@@ -51,6 +51,11 @@ export function recordContact(host: string, name: string, { intent }: WriterRequ
   save();
 }
 
+/** Forgets the contacts of these legs, because the witness has let another host continue without this one. */
+export function forgetContacts(volumeLegs: readonly string[]): void {
+  if (volumeLegs.filter((leg) => legs.delete(leg)).length > 0) save();
+}
+
 /** Returns true if `recordContact` has been called for the export `name` of `host` since this boot. */
 export function hasContact(host: string, name: string): boolean {
   return legs.has(formatPeerUri(host, name));
