@@ -24,7 +24,8 @@ export function isLabelNewer(label: LegLabel, volume: Volume): boolean {
   const known = new Set([...spec.legs.map(({ id }) => id), ...Object.keys(status.legs)]);
   const hasOtherSnapshot = label.spec.snapshots.some((name) => !spec.snapshots.includes(name));
   return (
-    label.epoch > status.epoch ||
+    // An object without a status has no epoch, and starts only if the superblocks allow it.
+    (status.epoch > 0 && label.epoch > status.epoch) ||
     label.spec.legs.some(({ id }) => !known.has(id)) ||
     label.spec.sizeBytes > spec.sizeBytes ||
     (hasOtherSnapshot && label.generation > (metadata.generation ?? 0)) ||

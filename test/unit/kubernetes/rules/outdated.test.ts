@@ -67,6 +67,10 @@ it('recognizes a restored object whose list of legs has been emptied', () => {
   expect(isNewer(createVolume(), createVolume({ status: { epoch: 9, inSync: [] } }))).toBe(true);
 });
 
+it('accepts an object that has lost its status', () => {
+  expect(isNewer(createVolume(), createVolume({ status: { epoch: 0, inSync: [] } }))).toBe(false);
+});
+
 it('recognizes a mirror with a later epoch', () => {
   const results = [null, 9, 10, 11].map((epoch) => isMirrorNewer({ epoch }, createVolume()));
   expect(results).toEqual([false, false, false, true]);
