@@ -5,7 +5,9 @@
 import { useSyncExternalStore } from 'react';
 
 const DARK_CLASS = 'pf-v6-theme-dark';
-const prefersDark = matchMedia('(prefers-color-scheme: dark)');
+const DARK_QUERY = '(prefers-color-scheme: dark)';
+/** Only for listeners. Chromium drops a pending `change` event of an object whose `matches` is read. */
+const prefersDark = matchMedia(DARK_QUERY);
 
 /**
  * Calls `listener` whenever the theme may have changed, and returns a function that unsubscribes.
@@ -24,7 +26,7 @@ function subscribe(listener: () => void): () => void {
 /** Returns true if the theme is dark. Cockpit's setting `auto` leaves the choice to the browser. */
 function isDark(): boolean {
   const theme = localStorage.getItem('shell:style') ?? 'auto';
-  return theme === 'dark' || (theme === 'auto' && prefersDark.matches);
+  return theme === 'dark' || (theme === 'auto' && matchMedia(DARK_QUERY).matches);
 }
 
 /** Applies Cockpit's theme to the document, now and on every change. */
