@@ -5,6 +5,7 @@
  */
 
 import type { Command } from 'commander';
+import { pluralize } from '../../core/base/units.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, parseCountOption, withExample } from '../client/context.ts';
 import { formatEvent } from '../format/scrub-resync.ts';
@@ -54,7 +55,7 @@ export function addEvents(program: Command): void {
     for (;;) {
       if (report.lost > 0 && after > 0) {
         process.stderr.write(
-          `dmio: warning: ${report.lost} older events are no longer available\n`,
+          `dmio: warning: the daemon has discarded ${pluralize(report.lost, 'older event')}\n`,
         );
       }
       for (const event of report.events) context.print(event, [formatEvent(event)]);

@@ -4,13 +4,12 @@
  */
 
 import type { Command } from 'commander';
-import { formatBytes } from '../../core/base/units.ts';
+import { formatBytes, pluralize } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { ResizeReport } from '../../core/control/status.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, parseSizeOption, withExample } from '../client/context.ts';
-import { pluralize } from '../format/text.ts';
 import { addStoreFlags, toStoreArgs, type StoreFlags } from './snapshot-options.ts';
 
 interface ResizeOptions extends StoreFlags {

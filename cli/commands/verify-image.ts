@@ -1,11 +1,11 @@
 // The part of `dmio verify` that checks backup images. The report resembles that for a leg.
 
-import { formatBytes } from '../../core/base/units.ts';
+import { formatBytes, pluralize } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { formatRanges } from '../../core/control/snapshots.ts';
 import type { CommandContext } from '../client/context.ts';
-import { formatProgressBar, pluralize } from '../format/text.ts';
+import { formatProgressBar } from '../format/text.ts';
 import { shouldShowProgress } from '../terminal/progress.ts';
 import { ProgressLine } from '../terminal/screen.ts';
 

@@ -2,7 +2,7 @@
  * Formats scrub results, resync progress and entries of the daemon's event log for the output of
  * `dmio`. These functions do no I/O.
  */
-import { sectorsToBytes, formatBytes } from '../../core/base/units.ts';
+import { sectorsToBytes, formatBytes, pluralize } from '../../core/base/units.ts';
 import type {
   EventStatus,
   LegStatus,
@@ -10,7 +10,7 @@ import type {
   ScrubMismatch,
   ScrubStatus,
 } from '../../core/control/status.ts';
-import { pluralize, formatProgressParts, formatProgress } from './text.ts';
+import { formatProgressParts, formatProgress } from './text.ts';
 
 /**
  * Maximum number of mismatched ranges, and of unreadable ranges, to print. `--json` lists up to
@@ -58,7 +58,7 @@ function formatScrubFindings(scrub: ScrubStatus): string {
   const { mismatchedSectors, mismatchedRanges, repairedSectors, unreadableSectors } = scrub;
   const parts: string[] = [];
   if (mismatchedSectors > 0) {
-    const ranges = `${mismatchedRanges} ${mismatchedRanges === 1 ? 'mismatch' : 'mismatches'}`;
+    const ranges = pluralize(mismatchedRanges, 'mismatch', 'mismatches');
     parts.push(`${ranges} in ${pluralize(mismatchedSectors, 'sector')}`);
   } else parts.push('no mismatches');
   if (scrub.repair !== 'none' && mismatchedSectors > 0) {
@@ -135,7 +135,6 @@ export function formatResyncReport(report: ResyncReport): string[] {
   return [`${name}: ${formatProgressParts(resync).join('  ')}${pause} (${limits})`];
 }
 
-export function formatEvent({ time, device, eventNr, message }: EventStatus): string {
-  // Only the events of a running mirror have a number.
-  return `${time}  ${device}  ${eventNr === 0 ? '' : `${eventNr}  `}${message}`;
+export function formatEvent({ time, device, message }: EventStatus): string {
+  return `${time}  ${device}  ${message}`;
 }

@@ -1,6 +1,6 @@
 // Formats the daemon's reports for `dmio snapshot`, and the snapshot line of `dmio status`.
 
-import { formatBytes } from '../../core/base/units.ts';
+import { formatBytes, pluralize } from '../../core/base/units.ts';
 import type {
   CheckpointInfo,
   SnapshotCreateReport,
@@ -10,7 +10,7 @@ import type {
   SnapshotSummary,
   StoreUsage,
 } from '../../core/control/snapshots.ts';
-import { formatColumns, formatDuration, pluralize } from './text.ts';
+import { formatColumns, formatDuration } from './text.ts';
 
 const DAY_SECONDS = 86_400;
 

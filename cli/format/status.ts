@@ -4,7 +4,7 @@
  *
  * A `Line` is a line of text in which one word can be marked for coloring.
  */
-import { formatBytes } from '../../core/base/units.ts';
+import { formatBytes, pluralize } from '../../core/base/units.ts';
 import { EXIT } from '../../core/control/error.ts';
 import { HEALTH_EXIT_CODES, sortWorstFirst } from '../../core/control/conditions.ts';
 import {
@@ -30,7 +30,6 @@ import {
   formatCoverage,
   columnStart,
   markState,
-  pluralize,
   formatProgressParts,
   toShownState,
   type Line,

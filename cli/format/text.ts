@@ -169,10 +169,6 @@ export function formatDuration(seconds: number): string {
   return `${Math.floor(minutes / 60)} h ${minutes % 60} min`;
 }
 
-export function pluralize(count: number, noun: string): string {
-  return `${count} ${noun}${count === 1 ? '' : 's'}`;
-}
-
 /**
  * Returns a phrase such as "cover 99.9 % of the written data" for a fraction from 0 to 1. Rounds
  * down, so that only complete coverage appears as 100 %.

@@ -7,6 +7,7 @@
  * one device. cli/commands/top.ts polls the daemon and draws the lines. A sparkline is a one-line
  * graph of recent throughput, with one character per polling interval.
  */
+import { pluralize } from '../../core/base/units.ts';
 import type {
   DeviceCounts,
   DeviceState,
@@ -22,7 +23,6 @@ import {
   sortByIndex,
   formatColumns,
   formatDuration,
-  pluralize,
   formatProgress,
   formatSparkline,
   markState,

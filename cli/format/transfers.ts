@@ -1,6 +1,6 @@
 // Formats the result of a transfer, and the state of recurring backups and replications.
 
-import { formatBytes } from '../../core/base/units.ts';
+import { formatBytes, pluralize } from '../../core/base/units.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { describeUnreadable } from '../../core/control/snapshots.ts';
 import type {
@@ -11,7 +11,7 @@ import type {
   TransferStatus,
 } from '../../core/control/transfers.ts';
 import { formatAddedStore, formatAge } from './snapshots.ts';
-import { formatColumns, formatDuration, pluralize } from './text.ts';
+import { formatColumns, formatDuration } from './text.ts';
 
 /** Returns the output of `dmio backup`. */
 export function formatBackup(report: BackupReport): string[] {

@@ -6,12 +6,13 @@
  */
 import { useEffect, useRef, useState } from 'react';
 import { createRoot } from 'react-dom/client';
+import { pluralize } from '../../core/base/units.ts';
 import { percentDecode } from '../../core/base/utf8.ts';
 import { formatAdvice } from '../../core/control/device-text.ts';
 import { formatHeadline, needsAttention } from '../../core/control/redundancy.ts';
 import type { DeviceDetails, DeviceStatus } from '../../core/control/status.ts';
 import { formatHealthLines, startSentence } from '../format/health.ts';
-import { plainText, pluralize } from '../format/text.ts';
+import { plainText } from '../format/text.ts';
 import { CREATE_MIRROR, getRemedyActions } from './actions.ts';
 import { CockpitClient } from './cockpit.ts';
 import {

@@ -1,9 +1,10 @@
 /* The small components and text formats that several parts of the Cockpit page share. */
 import type { ReactNode } from 'react';
+import { pluralize } from '../../core/base/units.ts';
 import { escapeControlChars } from '../../core/base/control-chars.ts';
 import { classifyHealth } from '../../core/control/redundancy.ts';
 import type { DeviceStatus, LegStatus } from '../../core/control/status.ts';
-import { pluralize, toShownState } from '../format/text.ts';
+import { toShownState } from '../format/text.ts';
 import {
   Card,
   CardHeader,

@@ -1,4 +1,4 @@
-// Converts between sectors and bytes, and parses and formats sizes.
+// Converts between sectors and bytes, parses sizes, and formats sizes and counts.
 
 /** A sector is always 512 bytes, regardless of a device's logical block size. */
 export const SECTOR_SIZE = 512;
@@ -80,4 +80,9 @@ export function formatBytes(bytes: number): string {
   }
   const digits = Number.isInteger(value) ? 0 : value < 10 ? 2 : 1;
   return `${value.toFixed(digits)} ${names[index] ?? ''}`;
+}
+
+/** Returns a count with its noun, such as "1 sector" or "8 sectors". */
+export function pluralize(count: number, noun: string, plural = `${noun}s`): string {
+  return `${count} ${count === 1 ? noun : plural}`;
 }

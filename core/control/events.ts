@@ -9,7 +9,7 @@ import type {
   ResyncOutcome,
   ScrubOutcome,
 } from '../base/events.ts';
-import { formatBytes, sectorsToBytes } from '../base/units.ts';
+import { formatBytes, sectorsToBytes, pluralize } from '../base/units.ts';
 import { describeScrubFailure } from './device-text.ts';
 import { describeDeviceReason } from './problems.ts';
 import { describeLegReason, describeSlowdown } from './leg-text.ts';
@@ -327,7 +327,7 @@ function describeCorruption(event: Extract<EventData, { kind: 'leg-corruption' }
 
 function describeResyncOutcome(outcome: ResyncOutcome): string {
   const { skippedRegions, unreadable, hasMoreUnreadable, unreachableLegs } = outcome;
-  const skipped = `, ${skippedRegions} region${skippedRegions === 1 ? '' : 's'} skipped`;
+  const skipped = `, ${pluralize(skippedRegions, 'region')} skipped`;
   const summary = `resync finished${skippedRegions === 0 ? '' : skipped}`;
   if (unreachableLegs.length > 0) {
     return `${summary}: no source leg is reachable (${unreachableLegs.join(', ')})`;
@@ -366,13 +366,14 @@ function describeScrubOutcome(scrub: ScrubOutcome): string {
   const parts = [
     isClean
       ? 'no mismatches'
-      : `${scrub.mismatchedRanges} ${scrub.mismatchedRanges === 1 ? 'mismatch' : 'mismatches'} in ${mismatchedSectors} sectors`,
+      : `${pluralize(scrub.mismatchedRanges, 'mismatch', 'mismatches')} in ${pluralize(mismatchedSectors, 'sector')}`,
   ];
-  if (!isClean && scrub.repairs) parts.push(`${scrub.repairedSectors} sectors repaired`);
+  if (!isClean && scrub.repairs)
+    parts.push(`${pluralize(scrub.repairedSectors, 'sector')} repaired`);
   if (unreadableSectors > 0)
-    parts.push(`${unreadableSectors} sectors unreadable on at least one leg`);
+    parts.push(`${pluralize(unreadableSectors, 'sector')} unreadable on at least one leg`);
   if (outOfSyncSectors > 0)
-    parts.push(`${outOfSyncSectors} sectors not compared because they are out of sync`);
+    parts.push(`${pluralize(outOfSyncSectors, 'sector')} out of sync and not compared`);
   const why = failure === null ? '' : ` (${describeScrubFailure(failure)})`;
   const end = scrub.incomplete === true ? 'incomplete (not every leg was read)' : 'finished';
   return `scrub ${outcome === 'done' ? end : outcome}${why}: ${parts.join(', ')}`;

@@ -3,6 +3,7 @@
  * state, and how the leg can return to the mirror. Programs decide by the codes and never parse
  * these texts.
  */
+import { pluralize } from '../base/units.ts';
 import type { LegReason, Slowdown, SlowOperation } from '../base/reasons.ts';
 import { isUnknownPath } from './leg-name.ts';
 import { shell } from './shell-quote.ts';
@@ -107,7 +108,7 @@ export function describeLegRecovery(recovery: LegRecovery, device: string, leg: 
 
 function describeAttempts({ attempts, lastError }: ReAddAttempts): string {
   const parts = [];
-  if (attempts > 0) parts.push(`${attempts} ${attempts === 1 ? 'attempt' : 'attempts'} failed`);
+  if (attempts > 0) parts.push(`${pluralize(attempts, 'attempt')} failed`);
   if (lastError !== null) parts.push(lastError.message);
   return parts.length === 0 ? '' : ` (${parts.join(': ')})`;
 }

@@ -11,7 +11,7 @@
  * test/integration/failure-pairs follows the commands after any two failures.
  */
 import type { CorruptRanges } from '../base/reasons.ts';
-import { formatBytes } from '../base/units.ts';
+import { formatBytes, pluralize } from '../base/units.ts';
 import {
   advise,
   adviseOnFullStore,
@@ -766,7 +766,7 @@ const PROBLEMS = {
       const { length } = snapshots;
       const older = length > MAX_LISTED_SNAPSHOTS ? ' and older ones' : '';
       const names = snapshots.slice(-MAX_LISTED_SNAPSHOTS).join(', ') + older;
-      const message = `the device has lost ${length} snapshot${length === 1 ? '' : 's'} (${names})`;
+      const message = `the device has lost ${pluralize(length, 'snapshot')} (${names})`;
       return adviseAcknowledging(name, { message });
     },
   },

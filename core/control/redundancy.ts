@@ -1,4 +1,5 @@
 // Summarizes the redundancy and the health of a device from its status report.
+import { pluralize } from '../base/units.ts';
 import type { DeviceStatus, Health, LegStatus } from './status.ts';
 import { toLegDeviceName } from './leg-name.ts';
 
@@ -64,8 +65,8 @@ export function describeHealthyDevices(devices: readonly DeviceStatus[]): string
   const mirrors = devices.filter(({ legs }) => legs.length > 0).length;
   const others = devices.length - mirrors;
   const parts = [];
-  if (mirrors > 0) parts.push(`${mirrors} ${mirrors === 1 ? 'mirror' : 'mirrors'} in sync`);
-  if (others > 0) parts.push(`${others} ${others === 1 ? 'device' : 'devices'} without redundancy`);
+  if (mirrors > 0) parts.push(`${pluralize(mirrors, 'mirror')} in sync`);
+  if (others > 0) parts.push(`${pluralize(others, 'device')} without redundancy`);
   return parts.join(', ');
 }
 

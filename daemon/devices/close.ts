@@ -8,6 +8,7 @@
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 
+import { pluralize } from '../../core/base/units.ts';
 import type { Log } from '../../core/base/ports.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type { RemoveReport } from '../../core/control/status.ts';
@@ -37,7 +38,7 @@ export function listOutOfSyncLegs(mirror: SuperblockUpdate | null): RemoveReport
 /** @throws ControlError with code `busy` if the device cannot be removed because it has clients */
 export function checkNoClients({ name, connections }: Device): void {
   if (connections === 0) return;
-  const clients = `${connections} client connection${connections === 1 ? '' : 's'}`;
+  const clients = pluralize(connections, 'client connection');
   throw new ControlError(
     'busy',
     `cannot remove device ${name}: it has ${clients}. To remove it anyway, use --force`,

@@ -222,9 +222,7 @@ describe('counters and events', () => {
     expect(events.map(({ seq }) => seq)).toEqual(events.map((_, i) => i + 1));
     expect(events.map(({ kind }) => kind)).toEqual(['device-created', 'leg-failed']);
     expect(events[1]).toMatchObject({ device: 'data', leg: path('b') });
-    expect(await ok('events --after 1')).toMatch(
-      /^\S+Z {2}data {2}\d+ {2}leg .* failed manually\n$/,
-    );
+    expect(await ok('events --after 1')).toMatch(/^\S+Z {2}data {2}leg .* failed manually\n$/);
     expect(await ok('top --count 1 --interval 0.2')).toMatch(/reads\/s/);
     await expectError({ code: 'no-device' }, 'stats none');
     await expectError({ code: 'no-device' }, 'events none');

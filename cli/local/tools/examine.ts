@@ -3,7 +3,7 @@
  * data), like `mdadm --examine`. The metadata consists of two copies of the superblock, A and B,
  * and the bitmaps. The command needs no daemon, takes no lock and writes nothing.
  */
-import { sectorsToBytes, formatBytes } from '../../../core/base/units.ts';
+import { sectorsToBytes, formatBytes, pluralize } from '../../../core/base/units.ts';
 import {
   describeLeg,
   type LegDescription,
@@ -115,7 +115,7 @@ function formatSummaryRows(path: string, description: LegDescription): Rows {
   if (map === null) return rows;
   const { neverWritten, clean, dirty, badSectors } = map;
   const damage = badSectors === 0 ? '' : `, ${badSectors} invalid bitmap sectors`;
-  const counts = `${neverWritten} regions never written, ${clean} clean, ${dirty} dirty`;
+  const counts = `${pluralize(neverWritten, 'region')} never written, ${clean} clean, ${dirty} dirty`;
   return [...rows, ['Bitmap:', `${counts}${damage}`]];
 }
 
@@ -137,7 +137,7 @@ function formatLegRows({ superblock, map }: LegDescription): Rows {
       String(slot),
       uuid,
       state,
-      outOfSyncRegions === 0 ? '' : `${outOfSyncRegions} regions out of sync`,
+      outOfSyncRegions === 0 ? '' : `${pluralize(outOfSyncRegions, 'region')} out of sync`,
       name,
     ];
   });

@@ -19,7 +19,7 @@ import { randomUUID } from 'node:crypto';
 import { fallBackOn } from '../../../core/base/expected-errors.ts';
 import { pickRetention, type RetentionPolicy } from '../../../core/base/retention.ts';
 import type { CheckpointIdentity } from '../../../core/base/snapshots.ts';
-import { formatBytes } from '../../../core/base/units.ts';
+import { formatBytes, pluralize } from '../../../core/base/units.ts';
 import { ControlError, isControlError } from '../../../core/control/error.ts';
 import { splitSnapshotName } from '../../../core/control/name.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
@@ -337,9 +337,7 @@ function warnIfNewer({ name, snapshot }: Outcome, newerBytes: number | null): st
 function warnIfWritable({ name, source }: Outcome, count: number | null): string[] {
   if (count === 0) return [];
   const writers =
-    count === null
-      ? 'may still have writers'
-      : `still has ${count} writer${count === 1 ? '' : 's'}`;
+    count === null ? 'may still have writers' : `still has ${pluralize(count, 'writer')}`;
   return [
     `the source ${writers}, whose next write ${name} will lack. Before a switchover, stop all writers. ` +
       `To list them, run on the source: dmio clients ${shellQuote(splitSnapshotName(source).device)}`,

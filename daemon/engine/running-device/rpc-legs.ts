@@ -7,6 +7,7 @@
  * superblock update that records the change has committed, which means that it is durable. A `leg` argument is
  * a leg's name or slot number, except in the `report-leg-*` notifications, which take only a name.
  */
+import { pluralize } from '../../../core/base/units.ts';
 import type { LegMetadata } from '../../../core/mirror/format/superblock.ts';
 import { assert } from '../../../core/base/assert.ts';
 import { ERRNO, errnoName } from '../../../core/base/errno.ts';
@@ -579,7 +580,7 @@ function checkLegIdle(leg: Leg): void {
   if (leg.isActive)
     throw new ControlError('busy', `leg ${leg.name} is already active (${leg.reportedState})`);
   if (leg.inFlight === 0) return;
-  const detail = `${leg.inFlight} request${leg.inFlight === 1 ? '' : 's'}`;
+  const detail = pluralize(leg.inFlight, 'request');
   throw new ControlError(
     'busy',
     `leg ${leg.name} still has ${detail} in flight from before it failed. Try again later`,

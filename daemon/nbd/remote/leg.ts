@@ -24,7 +24,7 @@ import { Socket } from 'node:net';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { assert } from '../../../core/base/assert.ts';
-import { SECTOR_SIZE } from '../../../core/base/units.ts';
+import { SECTOR_SIZE, pluralize } from '../../../core/base/units.ts';
 import type { Clock, Log } from '../../../core/base/ports.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import type { BlockDevice, RemoteControl } from '../../../core/block/device.ts';
@@ -276,7 +276,7 @@ function rejectIfInUse(legUri: string, keys: readonly string[]): void {
 
 function rejectIfUnfenced(legUri: string, unfencedCount: number): void {
   if (unfencedCount === 0) return;
-  const connections = `${unfencedCount} earlier connection${unfencedCount === 1 ? '' : 's'}`;
+  const connections = pluralize(unfencedCount, 'earlier connection');
   throw new OpenError(
     'unfenced',
     `${legUri} is in use: its server has not closed ${connections}, on which writes may still be in flight`,
