@@ -46,7 +46,7 @@ export function addAttach(program: Command): void {
         "dmio detach NAME --persistent" undoes that.
       `),
     )
-    .argument('<NAME>', 'name of the device, or DEVICE@SNAPSHOT to attach a snapshot read-only')
+    .argument('<NAME|NAME@SNAPSHOT>', 'the device, or a snapshot of it to attach read-only')
     .argument('[DEVICE]', 'the /dev/nbdN to use (default: the first free one from /dev/nbd100 on)')
     .option('--persistent', 'also attach the device at every boot')
     .option('--read-only', 'make the block device read-only')

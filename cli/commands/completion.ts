@@ -9,7 +9,8 @@ import { fallBackOn } from '../../core/base/expected-errors.ts';
 import { isControlError } from '../../core/control/error.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { SCRIPTS, SHELLS, findCompletions } from '../help/completion.ts';
-import type { Shell } from '../help/completion.ts';
+import { isInternalBookmark } from '../format/snapshots.ts';
+import type { Candidate, ObjectKind, Shell } from '../help/completion.ts';
 import { CommandContext, withExample } from '../client/context.ts';
 import { renderManPage } from '../help/man-page.ts';
 
@@ -20,7 +21,7 @@ export function addCompletion(program: Command): void {
     .summary('print a shell completion script')
     .description(
       reflow(`
-        Print a script that completes the commands, options and device names of dmio in the given shell.
+        Print a script that completes commands, options, devices, legs and snapshots in the given shell.
         The Debian package and the system installation already include these scripts.
       `),
     )
@@ -35,8 +36,8 @@ export function addCompletion(program: Command): void {
 /**
  * Registers the hidden command `dmio complete`, which the completion scripts run. The command
  * prints one candidate per line, with a tab before the description. The candidates are subcommands,
- * options and, if the command being typed takes a device, the names of the daemon's devices. If the
- * daemon cannot list its devices, the names are silently omitted.
+ * options and the daemon's devices, legs or snapshots, whichever the next word can name. If the
+ * daemon cannot list them, those names are silently omitted.
  */
 export function addComplete(program: Command): void {
   const command = program
@@ -48,18 +49,44 @@ export function addComplete(program: Command): void {
     .allowUnknownOption()
     .helpOption(false);
   command.action(async (typed: readonly string[]) => {
-    const { words, takesDevice } = findCompletions(program, typed);
+    const { words, kinds, device } = findCompletions(program, typed);
     const context = new CommandContext(command);
-    const none = { devices: [] };
-    const { devices } = takesDevice
-      ? await context.call('ls', {}).catch(fallBackOn(isControlError, none))
-      : none;
-    const lines = [...words, ...devices.map(({ name }) => [name, 'device'] as const)];
+    const objects = await Promise.all(
+      kinds.map((kind) => listObjects(context, kind, device).catch(fallBackOn(isControlError, []))),
+    );
+    const lines = [...words, ...objects.flat()];
     context.print(
       lines,
       lines.map((line) => line.join('\t')),
     );
   });
+}
+
+/** Returns the daemon's devices or snapshots, or the legs of the device `name`. */
+async function listObjects(
+  context: CommandContext,
+  kind: ObjectKind,
+  name: string | undefined,
+): Promise<readonly Candidate[]> {
+  switch (kind) {
+    case 'device': {
+      const { devices } = await context.call('ls', {});
+      return devices.map((device) => [device.name, 'device']);
+    }
+    case 'leg': {
+      if (name === undefined) return [];
+      const { devices } = await context.call('status', { name });
+      return devices.flatMap(({ legs }) => legs).map(({ leg, state }) => [leg, `${state} leg`]);
+    }
+    case 'snapshot': {
+      const { devices } = await context.call('snapshot-ls', {});
+      return devices.flatMap((device) =>
+        device.checkpoints
+          .filter((checkpoint) => !isInternalBookmark(checkpoint))
+          .map((checkpoint) => [`${device.name}@${checkpoint.name}`, checkpoint.kind] as const),
+      );
+    }
+  }
 }
 
 /** Registers the hidden command `dmio manual`, which prints the manual page for packaging. */

@@ -262,11 +262,12 @@ describe('without the nbd kernel driver', () => {
   });
 });
 
-it('completes commands, options and device names, and generates a working bash script', async () => {
-  const getCompletions = async (line: string): Promise<readonly string[]> =>
-    (await ok('complete --', ...line.split(' ')))
-      .split('\n')
-      .map((line) => line.replace(/\t.*/, ''));
+async function getCompletions(line: string): Promise<readonly string[]> {
+  const output = await ok('complete --', ...line.split(' '));
+  return output.split('\n').map((candidate) => candidate.replace(/\t.*/, ''));
+}
+
+it('completes commands and options without a daemon', async () => {
   expect(await getCompletions('')).toEqual(
     expect.arrayContaining(['attach', 'doctor', 'leg', '--json']),
   );
@@ -274,11 +275,38 @@ it('completes commands, options and device names, and generates a working bash s
   expect(await getCompletions('attach data')).toContain('--connections');
   expect(await getCompletions('status --json --help')).toContain('--check');
   expect(await getCompletions('detach')).not.toContain('data');
-  await start();
-  await ok('create data --mirror a.img b.img --size 16MiB');
-  expect(await getCompletions('detach')).toContain('data');
-  expect(await getCompletions('create')).not.toContain('data');
+});
 
+it('completes the devices, legs or snapshots that the next word can name', async () => {
+  await start();
+  await ok('create data --mirror a.img b.img --size 16MiB --snapshot-space 16MiB');
+  await ok('snapshot create data@mon');
+  const legs = [path('a.img'), path('b.img')];
+  const expected = {
+    detach: ['data'],
+    create: [],
+    'leg fail': ['data'],
+    'leg fail data': legs,
+    'leg fail --control elsewhere data': legs,
+    'leg fail missing': [],
+    'leg add data': [],
+    'leg replace data': legs,
+    'leg replace data a.img': [],
+    'scrub data --repair --from': legs,
+    examine: [],
+    attach: ['data', 'data@mon'],
+    'snapshot create': ['data'],
+    'snapshot rollback': ['data@mon'],
+    'snapshot remove data@tue': ['data@mon'],
+    'backup create': ['data', 'data@mon'],
+  };
+  const offered: Record<string, readonly string[]> = {};
+  for (const line of Object.keys(expected))
+    offered[line] = (await getCompletions(line)).filter((word) => /^[^-]/.test(word));
+  expect(offered).toEqual(expected);
+});
+
+it('generates a working bash script', async () => {
   for (const shell of ['zsh', 'fish']) {
     expect(await ok('completion', shell)).toContain('dmio complete -- ');
   }
@@ -287,17 +315,21 @@ it('completes commands, options and device names, and generates a working bash s
   expect(JSON.parse(await ok('completion bash --json'))).toMatchObject({ script });
   writeFileSync('dmio.bash', script);
   mkdirSync('bin');
-  // This stand-in for `dmio` offers its own arguments, "data" and "bulk" as completions, so the
+  // This stand-in for `dmio` offers its own arguments, "data" and "bulk@mon" as completions, so the
   // results show what the bash script has passed to it.
-  writeFileSync('bin/dmio', '#!/bin/sh\nprintf "%s\\ta b\\n" "$@" data bulk\n');
+  writeFileSync('bin/dmio', '#!/bin/sh\nprintf "%s\\ta b\\n" "$@" data bulk@mon\n');
   chmodSync('bin/dmio', 0o755);
-  const complete = (compWords: string, cursor: number): string => {
-    const shell = `PATH=$PWD/bin:$PATH; . ./dmio.bash; COMP_WORDS=(${compWords}); COMP_CWORD=${cursor}; _dmio; echo "\${COMPREPLY[*]}"`;
+  const complete = (compWords: string, cursor: number, replaced?: string): string => {
+    const shell = `PATH=$PWD/bin:$PATH; . ./dmio.bash; COMP_WORDS=(${compWords}); COMP_CWORD=${cursor}; _dmio dmio ${replaced ?? ''}; echo "\${COMPREPLY[*]}"`;
     return runSync(path('.'), 'bash', '-c', shell).stdout.trim();
   };
   expect(complete('dmio detach da', 2)).toBe('data');
-  expect(complete('dmio leg fail ""', 3)).toBe('complete -- leg fail data bulk');
-  expect(complete('dmio ""', 1)).toBe('complete -- data bulk');
+  expect(complete('dmio leg fail ""', 3)).toBe('complete -- leg fail data bulk@mon');
+  expect(complete('dmio ""', 1)).toBe('complete -- data bulk@mon');
+  expect(complete('dmio attach bulk @ m', 4, '@m')).toBe('@mon');
+  expect(complete('dmio attach bulk @ mon ""', 5)).toBe(
+    'complete -- attach bulk@mon data bulk@mon',
+  );
 });
 
 it('generates a roff manual with the commands and the standard sections', async () => {
