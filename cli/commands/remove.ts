@@ -5,6 +5,7 @@
  */
 
 import type { Command } from 'commander';
+import { formatBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import {
@@ -73,6 +74,7 @@ export function addRemove(program: Command): void {
       `removed ${report.name}`,
       ...(report.notInSync.length === 0 ? [] : [formatNotInSyncWarning(report.notInSync)]),
       ...(report.warnings ?? []),
+      ...devices.flatMap(formatZeroingNote),
       ...restoreHint,
     ]);
     if (report.flushError === undefined) return;
@@ -81,6 +83,14 @@ export function addRemove(program: Command): void {
       `${name} was removed, but ${report.flushError}. Writes since the last successful flush may be lost. Check the legs and the data before you use them again`,
     );
   });
+}
+
+function formatZeroingNote({ zeroing }: DeviceStatus): readonly string[] {
+  if (zeroing === undefined) return [];
+  return [
+    `The zeroing has not finished, so up to ${formatBytes(zeroing.totalBytes - zeroing.doneBytes)} of ` +
+      'unused space on each leg still holds old data. It continues when the mirror is started again.',
+  ];
 }
 
 /**

@@ -129,7 +129,7 @@ it('drops the snapshots when it adopts a leg that is not zeroed yet', async () =
     `create data --mirror ${legs.join(' ')} --force --size ${SIZE_MIB}M --snapshot-space 16M`,
   );
   await ok('snapshot create data@first');
-  await ok('remove data');
+  expect(await ok('remove data')).toContain('The zeroing has not finished');
   await ok('assemble a b --adopt a');
   expect((await status()).snapshots).toMatchObject({ count: 0 });
 });
