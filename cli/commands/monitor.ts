@@ -15,6 +15,7 @@ import {
   createMailChannel,
   createProgramChannel,
   createWebhookChannel,
+  SEND_TIMEOUT_MS,
   SENDMAIL,
   type Channel,
   collectWebhookUrls,
@@ -61,7 +62,7 @@ export function addMonitor(program: Command): void {
         vanishes or recovers, or when the daemon stops. A lasting problem is reported again every day.
         This is the equivalent of mdadm --monitor. Alerts are also printed to standard
         output. A failed delivery is retried every 30 seconds, and does not delay the other destinations.
-        A webhook or program is given up after about 10 minutes, and mail never.
+        A webhook or program is given up after 20 attempts, and mail never.
 
         The command runs in the foreground until it is stopped. To run it as a service, put a line such
         as OPTIONS="--mail you@example.org" in /etc/dmiod/monitor and run "systemctl enable --now
@@ -79,7 +80,10 @@ export function addMonitor(program: Command): void {
     )
     .option(
       '--run <PROGRAM>',
-      'run "PROGRAM KIND DEVICE [LEG]" for each alert, with the alert as JSON on standard input',
+      reflow(`
+        run "PROGRAM KIND DEVICE [LEG]" for each alert, with the alert as JSON on standard input; after
+        ${SEND_TIMEOUT_MS / 1000} seconds, the program is killed and the delivery counts as failed
+      `),
     )
     .option(
       '--state-file <FILE>',
@@ -105,17 +109,28 @@ async function runMonitor(context: CommandContext, options: MonitorOptions): Pro
   }
   // Setting the title overwrites the arguments in /proc/PID/cmdline, which every user can read.
   if (options.webhook !== undefined) process.title = 'dmio monitor';
-  await context.call('events', {}, ANSWER_TIMEOUT_MS).catch((error: unknown) => {
-    if (!(error instanceof ControlError)) throw error;
-    process.stderr.write(
-      `${formatMessage(error.message).join('\n')}\nWaiting for the daemon to start.\n`,
-    );
-  });
+  await announceStart(context, channels);
   const known = new MonitorState(options.stateFile ?? null);
   if (options.stateFile !== undefined) void exitIfSandboxIsStale(options.stateFile);
   for await (const alerts of followAlerts(context, { known })) {
     for (const alert of alerts) context.print(alert, [alert.message]);
     for (const channel of channels) channel.enqueue(alerts);
+  }
+}
+
+/** Says what the monitor watches, and where its alerts go. Standard output has only the alerts. */
+async function announceStart(context: CommandContext, channels: readonly Channel[]): Promise<void> {
+  const destinations = ['standard output', ...channels.map(({ name }) => name)];
+  process.stderr.write(`Alerts go to ${new Intl.ListFormat('en').format(destinations)}.\n`);
+  try {
+    const { devices } = await context.call('ls', {}, ANSWER_TIMEOUT_MS);
+    const names = devices.map(({ name }) => name).join(', ') || 'none yet';
+    process.stderr.write(`Watching all devices of the daemon at ${context.control}: ${names}.\n`);
+  } catch (error) {
+    if (!(error instanceof ControlError)) throw error;
+    process.stderr.write(
+      `${formatMessage(error.message).join('\n')}\nWaiting for the daemon to start.\n`,
+    );
   }
 }
 

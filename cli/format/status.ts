@@ -28,6 +28,7 @@ import {
   sortByIndex,
   formatColumns,
   formatCoverage,
+  formatDate,
   columnStart,
   markState,
   formatProgressParts,
@@ -172,8 +173,7 @@ function formatScrub({ scrub }: DeviceStatus): string[][] {
   if (scrub === null) return [['scrub', 'never']];
   const rows = [['scrub', formatScrubSummary(scrub)]];
   if (scrub.atMs === null) return rows;
-  const time = new Date(scrub.atMs).toISOString().slice(0, 16).replace('T', ' ');
-  return [...rows, ['', `last finished on ${time} UTC`]];
+  return [...rows, ['', `last finished on ${formatDate(scrub.atMs)}`]];
 }
 
 function formatRegions({ total, sizeBytes, dirty, outOfSync }: RegionsStatus): string {
@@ -228,14 +228,17 @@ const NO_DISCARDS_TEXTS = {
 } as const;
 
 function formatLegDetails(
-  { conditions }: DeviceStatus,
+  { conditions, legs }: DeviceStatus,
   leg: LegStatus,
   isVerbose: boolean,
 ): string {
   const { outOfSyncBytes, errors, reason, note } = leg;
   const parts = formatErrorCounts(errors);
   if (leg.healedBlocks > 0) parts.push(`${pluralize(leg.healedBlocks, 'block')} repaired`);
-  if (leg.noDiscards !== undefined) parts.push(NO_DISCARDS_TEXTS[leg.noDiscards]);
+  // Hard disks normally have no discards. Only a leg that could have them deserves a remark.
+  const explainsDiscards = isVerbose || legs.some(({ noDiscards }) => noDiscards === 'other-leg');
+  if (leg.noDiscards !== undefined && explainsDiscards)
+    parts.push(NO_DISCARDS_TEXTS[leg.noDiscards]);
   if (leg.replaces !== null) parts.unshift(`replaces ${leg.replaces}`);
   if (leg.writeMostly) parts.unshift('write-mostly');
   if (outOfSyncBytes !== null && outOfSyncBytes > 0) {

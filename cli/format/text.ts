@@ -169,6 +169,11 @@ export function formatDuration(seconds: number): string {
   return `${Math.floor(minutes / 60)} h ${minutes % 60} min`;
 }
 
+/** Returns a time such as "2027-01-08 17:05 UTC". */
+export function formatDate(timeMs: number): string {
+  return `${new Date(timeMs).toISOString().slice(0, 16).replace('T', ' ')} UTC`;
+}
+
 /**
  * Returns a phrase such as "cover 99.9 % of the written data" for a fraction from 0 to 1. Rounds
  * down, so that only complete coverage appears as 100 %.

@@ -18,6 +18,7 @@ import type { Condition, DeviceStatus, EventStatus, Health } from '../../core/co
 import type { CommandContext } from '../client/context.ts';
 import { formatMessage } from '../format/commands.ts';
 import { formatHealth } from '../format/health.ts';
+import { formatDate } from '../format/text.ts';
 import { MonitorState } from './state.ts';
 import { ANSWER_TIMEOUT_MS, StatusCache } from './status-cache.ts';
 
@@ -115,6 +116,7 @@ export async function* followAlerts(
     );
   let report = yield* retry(() => daemon.call('events', {}, ANSWER_TIMEOUT_MS));
   let newEvents = known.listUnseen(report.events);
+  let isFirstPoll = true;
   let remindedMs = clock.nowMs();
   for (;;) {
     const devices = yield* retry(() => statuses.refresh(newEvents));
@@ -132,12 +134,13 @@ export async function* followAlerts(
           alert.leg === leg,
       );
     const events = newEvents.filter((event) => needsAlert(event) && !isCovered(event));
-    const alerts = [...events.map(eventToNews), ...changes].map((news) =>
-      addHealth(
-        news,
-        devices.find(({ name }) => name === news.device),
-        earlier.get(news.device),
-      ),
+    const alerts = [...events.map((event) => eventToNews(event, isFirstPoll)), ...changes].map(
+      (news) =>
+        addHealth(
+          news,
+          devices.find(({ name }) => name === news.device),
+          earlier.get(news.device),
+        ),
     );
     const expected = new Set(devices.map(({ name }) => name));
     for (const name of known.names.filter((knownName) => !expected.has(knownName))) {
@@ -160,6 +163,7 @@ export async function* followAlerts(
     };
     report = yield* retry(next);
     newEvents = report.events;
+    isFirstPoll = false;
   }
 }
 
@@ -262,8 +266,10 @@ function createBackAlert(devices: readonly DeviceStatus[]): Alert {
   return { kind: 'daemon-back', device: '', leg: null, message: `${subject}.`, health, subject };
 }
 
-function eventToNews({ kind, device, leg, message }: EventStatus): News {
-  return { kind, device, leg, message: `${device}: ${message}` };
+/** @param isOld true if the event precedes the start of the monitor. The message then starts with its date. */
+function eventToNews({ kind, device, leg, message, time }: EventStatus, isOld: boolean): News {
+  const date = isOld ? `On ${formatDate(Date.parse(time))}, ` : '';
+  return { kind, device, leg, message: `${date}${device}: ${message}` };
 }
 
 /** Returns a subject or a message of the alert, after its health and the `sender`. */

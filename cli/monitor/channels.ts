@@ -17,7 +17,7 @@ type Delivery = () => Promise<string | null>;
 
 export const SENDMAIL = '/usr/sbin/sendmail';
 const STDERR_FD = 2;
-const SEND_TIMEOUT_MS = 30_000;
+export const SEND_TIMEOUT_MS = 30_000;
 /**
  * The maximum number of attempts per delivery, which are spread over about ten minutes. Retries
  * matter because the network outage that caused an alert can also prevent its delivery.
@@ -34,14 +34,14 @@ interface Retries {
 
 /** One destination for alerts, with the queue of the messages that it has not accepted yet. */
 export class Channel {
-  private readonly name: string;
+  readonly name: string;
   private readonly prepare: (batch: readonly Alert[]) => readonly Delivery[];
   private readonly queue: Delivery[] = [];
   private readonly retries: Retries;
   private isSending = false;
 
   /**
-   * @param name identifies the destination in error messages, and must not contain a secret
+   * @param name identifies the destination in messages, and must not contain a secret
    * @param prepare turns a batch of alerts into deliveries, without sending anything yet
    */
   constructor(
@@ -104,7 +104,7 @@ export function createMailChannel(
   intervalMs = RETRY_MS,
 ): Channel {
   return new Channel(
-    sendmail,
+    `${address} through ${sendmail}`,
     (batch) => [
       () => deliverToProgram(sendmail, ['-t'], formatMail(batch, address, formatSender())),
     ],

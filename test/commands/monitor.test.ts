@@ -234,6 +234,23 @@ it.each([
   expect(await runMonitor()).toEqual([]);
 });
 
+it('dates only the events from before its start', async () => {
+  await startMirror();
+  await ok('leg fail data b.img');
+  await ok('leg re-add data b.img');
+  await waitForSync();
+  const known = new MonitorState();
+  known.update(['data']);
+  const alerts = watchAlerts(60_000, known);
+  expect(await readAlertsUntil(alerts, 'leg-in-sync')).toMatch(
+    /^On \d{4}-\d\d-\d\d \d\d:\d\d UTC, data: leg b.img was failed manually$/m,
+  );
+  await ok('leg fail data b.img');
+  expect(await readAlertsUntil(alerts, 'degraded')).toMatch(
+    /^data: leg b.img was failed manually$/m,
+  );
+});
+
 it('does not let the text of an alert add a mail header', () => {
   const message = 'x\nBcc: outsider\u001b[2J';
   const alert = {

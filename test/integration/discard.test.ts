@@ -180,6 +180,12 @@ describeOnEachEngine((engine) => {
     );
   });
 
+  it('mentions only in the verbose status that two hard disks get no discards', async () => {
+    await createMirror(engine, [createHardDisk('a'), createHardDisk('b')]);
+    expect(expectDmio('status', 'data')).not.toContain('discards');
+    expect(expectDmio('status', 'data', '--verbose')).toContain('gets no discards');
+  });
+
   describe('with an SSD that returns old data after a discard', () => {
     needs('FUSE');
 

@@ -41,6 +41,8 @@ it('delivers every alert to a working webhook while another webhook and a progra
     expect(JSON.parse(readFileSync(join(dir, 'known'), 'utf8'))).toMatchObject({
       names: ['m', 'n'],
     });
+    await monitor.waitUntil(() => monitor.stderr.includes('status.sock: m, n.'));
+    expect(monitor.stderr).toContain(`the webhook at ${origin}, and /bin/false.`);
     expect(readFileSync(`/proc/${monitor.pid}/cmdline`, 'utf8')).not.toContain('SECRET');
     for (const name of ['m', 'n']) {
       expect(dmio(dir, 'leg', 'fail', name, '1').code).toBe(0);
