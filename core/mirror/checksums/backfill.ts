@@ -46,9 +46,11 @@ export class ChecksumBackfill {
   private readonly backfills = new Map<Leg, Backfill>();
   /**
    * The legs on which checksum I/O has failed, with their `reAddCount` at that time. Such a leg is
-   * not backfilled until it has been re-added.
+   * not backfilled until it has been re-added, or an outage of all legs has ended.
    */
   private readonly failedLegs = new Map<Leg, number>();
+  /** True if a sync has failed on all legs since the last `onDisablingRecorded`. */
+  private hasSeenOutage = false;
   private readonly onDisabled: () => void;
   /** True while the coverage already accounts for a zeroed area, so that it is reset only once. */
   private isBlank: boolean;
@@ -241,9 +243,17 @@ export class ChecksumBackfill {
 
   handleFailedSync(): void {
     for (const leg of this.backfills.keys()) this.dropBackfill(leg);
-    // Forget which legs failed a checksum write. The failed sync affected all legs, so a write that
-    // failed during that outage does not show that one particular leg is faulty.
-    this.failedLegs.clear();
+    this.hasSeenOutage = true;
+  }
+
+  /**
+   * Notes that the superblocks have recorded the disabled checksums, so any outage of all legs is over.
+   * A checksum write that failed in such an outage does not show that its leg is faulty, and the leg is
+   * backfilled again.
+   */
+  onDisablingRecorded(): void {
+    if (this.hasSeenOutage) this.failedLegs.clear();
+    this.hasSeenOutage = false;
   }
 
   /** Gives up the checksums that a leg has received so far, so that it is backfilled again. */

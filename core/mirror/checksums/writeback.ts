@@ -515,7 +515,10 @@ export class ChecksumWriteback {
   private recordDisabledChecksums(): void {
     const { disabledCount } = this;
     const onCommitted = (errno: number): void => {
-      if (errno === ERRNO.OK) this.recordedDisabledCount = disabledCount;
+      if (errno !== ERRNO.OK) return;
+      this.recordedDisabledCount = disabledCount;
+      this.backfill.onDisablingRecorded();
+      this.scheduleIfNeeded();
     };
     this.mirror.updateQueue.requestBackgroundUpdate({ requiredVersion: 0, onCommitted });
   }
