@@ -11,7 +11,8 @@
  *
  * - A client overwrites the whole block. That write gets FUA, and is acknowledged only after the
  *   superblock update. A crash can thus neither expose the old content nor hide the new content.
- * - Some leg returns data that matches the checksum after all, which then repairs the other legs.
+ * - Some leg returns data that matches the checksum after all, which then repairs the other legs. Until
+ *   that repair, only the checksum exposes their copies, as with any other corruption.
  * - The operator accepts the content of one leg with `dmio scrub --repair --from`.
  */
 

@@ -11,6 +11,7 @@
 
 import { ERRNO } from '../../../core/base/errno.ts';
 import { at } from '../util/at.ts';
+import { getDiskIndex } from '../util/disk-index.ts';
 import type { Simulation } from '../harness/simulation.ts';
 import {
   getTrustedLegs,
@@ -20,6 +21,7 @@ import {
   readVisible,
   type Checker,
   isListedAsBad,
+  mayBeLost,
 } from './checker.ts';
 
 export const anyLegAloneChecker: Checker = {
@@ -50,6 +52,7 @@ function check(sim: Simulation, first: number, end: number): void {
       if (!at(sim.present, leg) || hasUndetectedLoss(sim, leg)) continue;
       const visible = readVisible(sim, leg, sector);
       if (sim.model.allows(sector, visible) || isListedAsBad(sim, sector)) continue;
+      if (awaitsRecoveredBlock(sim, leg, sector)) continue;
       const allowed = sim.model.describe(sector);
       fail(
         anyLegAloneChecker,
@@ -57,4 +60,14 @@ function check(sim: Simulation, first: number, end: number): void {
       );
     }
   }
+}
+
+/**
+ * Returns true if the sector may be a former bad block that another leg has returned after all. Until the
+ * resync has copied that block, the leg's content counts as known corruption (core/mirror/bad-blocks.ts).
+ */
+function awaitsRecoveredBlock(sim: Simulation, disk: number, sector: number): boolean {
+  const { mirror } = sim.daemon;
+  const leg = mirror.legs.find(({ name }) => getDiskIndex(name) === disk);
+  return leg?.corruptRegions.test(mirror.sectorToRegion(sector)) === true && mayBeLost(sim, sector);
 }

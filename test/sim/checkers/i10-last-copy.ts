@@ -103,7 +103,7 @@ function isErrorAllowed(sim: Simulation, op: ClientOp): boolean {
 
 /** Returns true if an earlier loss of writes explains the error of this FLUSH or FUA request. */
 function isWritebackErrorPending(
-  { unreportedErrors, daemon, frontend }: Simulation,
+  { unreportedErrors, mayGetSecondError, daemon, frontend }: Simulation,
   { origin, sawLostWrites, error }: ClientOp,
 ): boolean {
   const { legs, writebackErrors } = daemon.mirror;
@@ -114,6 +114,7 @@ function isWritebackErrorPending(
   return (
     sawLostWrites ||
     unreportedErrors.has(origin) ||
-    legs.some(({ lostWrites }) => lostWrites.count > 0)
+    legs.some(({ lostWrites }) => lostWrites.count > 0) ||
+    mayGetSecondError.delete(origin)
   );
 }

@@ -131,6 +131,11 @@ export class Simulation {
   origins: readonly IoOrigin[] = [];
   /** For each client that must still receive a writeback error, the step of the loss. */
   readonly unreportedErrors = new Map<IoOrigin, number>();
+  /**
+   * The clients whose request was in flight during two losses. The mirror may have failed that request
+   * for the first loss, and then reports the second loss separately.
+   */
+  readonly mayGetSecondError = new Set<IoOrigin>();
   daemon: SimDaemon;
   /** The NBD clients, or null if requests go directly to the mapped device. */
   readonly frontend: NbdFrontend | null;
@@ -367,6 +372,9 @@ export class Simulation {
     if (isAnchorOutOfSync(this) || this.lastBlockedStep >= this.step - 1)
       this.hasLossWithoutAnchor = true;
     this.log(() => 'LOSS: a flush failed on every in-sync leg');
+    for (const { origin, submitStep } of this.inFlightOps)
+      if (submitStep <= (this.unreportedErrors.get(origin) ?? -1))
+        this.mayGetSecondError.add(origin);
     for (const origin of this.origins) this.unreportedErrors.set(origin, this.step);
   }
 
@@ -562,6 +570,7 @@ export class Simulation {
     this.step += 1;
     this.origins = Array.from({ length: CLIENT_COUNT }, () => new IoOrigin());
     this.unreportedErrors.clear();
+    this.mayGetSecondError.clear();
     this.unrecordedLossStep = -1;
     const { trustedLegs, start, summary } = assembleMirror(this);
     this.log(() => `START ${summary}`);

@@ -109,6 +109,8 @@ export const REGRESSIONS: Partial<Record<KindName, Readonly<Record<number, strin
       'mistaken for a split brain',
     '70482471':
       'I8: like native-meta seed 70056565, and a resynced region is not marked as out of sync after the rollback',
+    '1500008850':
+      'I10: the checker itself counts a reply to one loss as the report of a second loss',
   },
   'native-meta-legs': {
     '5001140':
@@ -201,6 +203,7 @@ export const REGRESSIONS: Partial<Record<KindName, Readonly<Record<number, strin
       'liveness: the same loop, for a leg that fails every flush but holds the only copy of a region',
     '89763871':
       'I10: the checker itself expects a copy of a block that was lost while the anchor was resyncing',
+    '998': 'I5: the checker itself expects a recovered bad block on all legs before its repair',
   },
   snapshots: {
     '81235138':
@@ -211,5 +214,8 @@ export const REGRESSIONS: Partial<Record<KindName, Readonly<Record<number, strin
     '25':
       'liveness: a READ of more than half the arena times out, and then waits forever for ' +
       'memory that it keeps pinned itself',
+  },
+  'sync-outage': {
+    '98': 'S1: a checksum write that fails at the end of an outage leaves the last leg without checksums',
   },
 };
