@@ -155,7 +155,7 @@ export function parseSizeOption(text: string): number {
   return bytes;
 }
 
-/** Returns the hidden `--epoch` option for cluster managers, which docs/reference/failures.md describes. */
+/** Returns the hidden `--epoch` option for cluster managers, which core/failover/README.md describes. */
 export function createEpochOption(): Option {
   return new Option('--epoch <N>').hideHelp().argParser((text) => {
     const epoch = parseCountOption(text);
