@@ -19,7 +19,7 @@ if (root === '/' && process.getuid?.() !== 0) {
 if (root === '/' && /^\/(home|root)\//.test(process.execPath)) {
   console.error(
     `install:system: the services could not run ${process.execPath}, because it is in a home directory. ` +
-      'Install Node.js for the whole system, as systemd/README.md describes, and use its npm.',
+      'Install Node.js for the whole system, as docs/setup/installation.md describes, and use its npm.',
   );
   process.exit(1);
 }

@@ -61,6 +61,7 @@ function listDocumentation(dir) {
     ...pages.map((page) => `${page}.md`),
     ...['README.md', 'fstab.example'].map((file) => `systemd/${file}`),
     'docs/README.md',
+    'docs/faq.md',
     ...['setup', 'tasks', 'reference'].flatMap((part) =>
       listDir(`docs/${part}`).map((file) => `docs/${part}/${file}`),
     ),

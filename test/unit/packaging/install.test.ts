@@ -34,6 +34,7 @@ it('install:system makes every file world-readable, even with umask 077', () => 
     'SECURITY.md',
     'CONTRIBUTING.md',
     'docs/README.md',
+    'docs/faq.md',
     'docs/tasks/troubleshooting.md',
   ];
   for (const page of pages) expect(installed).toContain(`usr/local/share/doc/dmiod/${page}`);
@@ -71,11 +72,13 @@ it('installs working links and the npm packages that are loaded on demand, and u
   expect(runSync(root, 'find', '.', '!', '-type', 'd').stdout).toBe('');
 });
 
-it.each(['debian/control', 'systemd/dmiod.service', 'systemd/README.md', 'systemd/man/dmiod.8'])(
-  '%s says that the group of the control socket is as powerful as root',
-  (path) => {
-    expect(readFileSync(join(ROOT, path), 'utf8')).toMatch(
-      /group\b.{0,80} is (as powerful as|equivalent to) root/s,
-    );
-  },
-);
+it.each([
+  'debian/control',
+  'systemd/dmiod.service',
+  'docs/setup/installation.md',
+  'systemd/man/dmiod.8',
+])('%s says that the group of the control socket is as powerful as root', (path) => {
+  expect(readFileSync(join(ROOT, path), 'utf8')).toMatch(
+    /group\b.{0,80} is (as powerful as|equivalent to) root/s,
+  );
+});

@@ -21,6 +21,17 @@ interface SetupPage {
 
 const PAGES: readonly SetupPage[] = [
   {
+    name: 'installation.md',
+    tests: [],
+    isScript: () => false,
+    fileKinds: [],
+    // No guest can build the project. .ci/debian-checks and vm-extra/install.test.ts have their own copies of these steps.
+    untested: [
+      'npm run package:deb && apt-get install ./var/dmiod_*.deb',
+      'npm run install:system && systemctl enable --now dmiod',
+    ],
+  },
+  {
     name: 'kubernetes.md',
     tests: ['kubelets/setup-page.test.ts'],
     isScript: ({ kind }) => kind === 'sh',
