@@ -25,7 +25,7 @@ const PAGES: readonly SetupPage[] = [
     tests: [],
     isScript: () => false,
     fileKinds: [],
-    // No guest can build the project. .ci/debian-checks and vm-extra/install.test.ts have their own copies of these steps.
+    // .ci/debian-checks and vm-extra/install.test.ts run their own copies of these steps.
     untested: [
       'npm run package:deb && apt-get install ./var/dmiod_*.deb',
       'npm run install:system && systemctl enable --now dmiod',
