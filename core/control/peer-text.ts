@@ -37,7 +37,8 @@ export const NO_PEER_FACTS: PeerFacts = {
   isServerBack: false,
 };
 
-const NO_FAILOVER = 'No other host has a current leg, so a failover is not possible';
+const NO_FAILOVER =
+  'No other host has a current leg, so a failover is not possible. Bring the silent host back';
 
 /** Returns a sentence for each of the hosts that does not answer, each preceded by a period. */
 export function describeSilence(hosts: readonly string[], { silentHosts }: PeerFacts): string {

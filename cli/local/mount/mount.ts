@@ -154,9 +154,11 @@ async function createOnSnapshot(overlay: Overlay, snapshot: SnapshotSource): Pro
 function mountVolumes(overlay: Overlay, mountPoint: string): MountReport {
   const warnings: string[] = [];
   const volumes = openVolumes(overlay, (message) => warnings.push(message));
-  for (const { name, type, usage } of volumes)
-    if (usage !== 'filesystem' && type !== 'swap')
-      warnings.push(`skipped ${name}, which contains ${type}`);
+  for (const { name, type, usage } of volumes) {
+    if (usage === 'filesystem' || type === 'swap') continue;
+    const advice = type === 'crypto_LUKS' ? ' (docs/tasks/recovery.md shows how to open it)' : '';
+    warnings.push(`skipped ${name}, which contains ${type}${advice}`);
+  }
   const filesystems = volumes.filter(({ usage }) => usage === 'filesystem');
   const isNested = filesystems.length > 1;
   if (isNested)

@@ -60,7 +60,7 @@ function findRanges(disk: string): (Range & Content)[] {
   const layouts = [
     () => listPartitions(disk, 512),
     () => listPartitions(disk, 4096),
-    () => [{ name: 'whole', offsetBytes: 0, lengthBytes: 0 }],
+    () => [{ name: 'the whole device', offsetBytes: 0, lengthBytes: 0 }],
   ];
   for (const listRanges of layouts) {
     const found = listRanges().flatMap((range) => {
