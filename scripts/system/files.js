@@ -145,6 +145,7 @@ function listSystemFiles(prefix) {
       'serve-during-shutdown',
       'libvirt-hook',
       'setup',
+      'hardware-test',
       'udev/dmiod-probe',
       'udev/forget-physical-volume',
     ].map((script) => relocate(script, `${prefix}/lib/dmiod/${basename(script)}`, 0o755)),
