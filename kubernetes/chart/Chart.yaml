@@ -2,5 +2,5 @@ apiVersion: v2
 name: dmiod
 description: Replicated PersistentVolumes on the local storage of the nodes
 type: application
-version: 1.0.0-rc.2
-appVersion: 1.0.0-rc.2
+version: 1.0.0-rc.3
+appVersion: 1.0.0-rc.3

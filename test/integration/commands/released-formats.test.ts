@@ -2,6 +2,7 @@
 // these tests fails, an upgrade would break for those users: change the product, and not the fixture.
 import { readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 
+import { needs } from '../../support/capabilities.ts';
 import {
   restart,
   examine,
@@ -14,13 +15,14 @@ import {
   readLegData,
   start,
   status,
+  stop,
   waitForSync,
   waitUntil,
 } from '../../support/daemon/in-process.ts';
 import { FIXTURES, unpackFixture } from '../../support/formats/fixture.ts';
 import { getPeerAddress } from '../../support/process/peers.ts';
 import { dmio, startDaemon } from '../../support/process/programs.ts';
-import { runSync } from '../../support/process/run.ts';
+import { runProgram, runSync } from '../../support/process/run.ts';
 
 const readJson = async (line: string): Promise<unknown> => JSON.parse(await ok(line, '--json'));
 const CONTENT = ['read -P 2 0 1M', 'read -P 0 1M 1M', 'read -P 3 2M 32K'];
@@ -128,6 +130,32 @@ describe.each(Object.keys(FIXTURES))('the data of version %s', (version) => {
     const reads = ['-r', '-f', 'raw', ...CONTENT.flatMap((read) => ['-c', read])];
     for (const image of ['nbd+unix:///data?socket=nbd.sock', 'legs/data.img'])
       expect(runSync(path('b'), 'qemu-io', '-U', ...reads, image).code).toBe(0);
+  });
+});
+
+describe('the disks that 1.0.0-rc.3 has labeled', () => {
+  needs('loop devices');
+
+  it('have their data at 1 MiB, and start with their snapshots', async () => {
+    unpackFixture('1.0.0-rc.3', 'labeled', path(''));
+    expect(
+      readFileSync('a.img')
+        .subarray(MIB, 2 * MIB)
+        .equals(Buffer.alloc(MIB, 2)),
+    ).toBe(true);
+    const disks = ['a.img', 'b.img'].map((leg) =>
+      runProgram('losetup', '--find', '--show', path(leg)),
+    );
+    try {
+      await start();
+      await ok('assemble', ...disks);
+      await expectIo('data', ...CONTENT);
+      await expectSnapshots();
+      await ok('scrub data');
+    } finally {
+      await stop();
+      runProgram('losetup', '--detach', ...disks);
+    }
   });
 });
 

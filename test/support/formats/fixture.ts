@@ -10,10 +10,11 @@ import { ROOT } from '../root.ts';
 /** The SHA-256 of each version's archive. Never change or remove an entry. */
 export const FIXTURES: Readonly<Record<string, string>> = {
   '1.0.0-rc.2': '58f5aa86a5346f8b3d04d0e41b4702295842c1d3d8789c5415cd98431b1af2bd',
+  '1.0.0-rc.3': 'a492ad775eb956a10fc46d0768a40048501d7377a8ad0f5bf64c494dd7f268e2',
 };
 
 type Scenario =
-  'clean' | 'degraded' | 'crashed' | 'pair' | 'failed-schedule' | 'zeroing' | 'revoked';
+  'clean' | 'degraded' | 'crashed' | 'labeled' | 'pair' | 'failed-schedule' | 'zeroing' | 'revoked';
 
 export function hashBytes(bytes: Uint8Array): string {
   return createHash('sha256').update(bytes).digest('hex');

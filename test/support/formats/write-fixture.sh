@@ -49,7 +49,7 @@ start clean
 create --mirror a.img b.img --exclusive --leg-timeout 77
 dmio create plain --linear plain.img --size 1M
 write plain 5 0 1M
-dmio backup data backup
+dmio backup create data backup
 write data 3 2M 64K
 dmio scrub data
 stop $!
@@ -67,6 +67,16 @@ kill -9 $!
 wait $! || true
 # A second write to that region was in flight, and has reached only one leg.
 printf 'in flight' | dd of=b.img bs=32K seek=65 conv=notrunc
+
+# The legs are disks with a label. This part requires root, and rc.2's archive does not have it.
+start labeled
+truncate --size 16M a.img b.img
+disks=("$(losetup --find --show a.img)" "$(losetup --find --show b.img)")
+create --mirror "${disks[@]}"
+write data 3 2M 64K
+stop $!
+losetup --detach "${disks[@]}"
+rm -r state
 
 start failed-schedule
 create --mirror a.img b.img
