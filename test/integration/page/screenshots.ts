@@ -70,7 +70,7 @@ try {
   const clip = { x: 0, y: 0, width: 1120, height: Math.round(bottom) + 8 };
   await page.screenshot({ path: join(ROOT, 'docs/tasks/cockpit.png'), clip });
 
-  await page.setViewport({ width: 1120, height: 850 });
+  await page.setViewport({ width: 1120, height: 920 });
   await page.emulateMediaFeatures([{ name: 'prefers-color-scheme', value: 'dark' }]);
   await openDialog(page, 'Create mirror');
   await fill(page, 'name', 'vm');
