@@ -362,10 +362,18 @@ export class ChecksumCache {
     this.dropLoad(unit);
   }
 
-  /** Drops all units. Called when the mirror starts or stops using the checksums on some leg. */
+  /** Drops all units and marks. Called when the mirror starts or stops using the checksums on some leg. */
   evictAll(): void {
-    this.units.clear();
     this.marks.clear();
+    this.evictUnits();
+  }
+
+  /**
+   * Drops all units after a failed sync. The marks stay, because that sync may be the superblock update with
+   * which a cross-check lists a conflict. The load would otherwise repeat both for as long as updates fail.
+   */
+  evictUnits(): void {
+    this.units.clear();
     this.prefetcher.evictAll();
     for (const unit of this.loads.keys()) this.dropLoad(unit);
   }

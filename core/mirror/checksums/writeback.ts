@@ -572,7 +572,7 @@ export class ChecksumWriteback {
       }
       units.clearAll();
     }
-    cache.evictAll();
+    cache.evictUnits();
     this.backfill.handleFailedSync();
     this.scheduleIfNeeded();
   }

@@ -1,16 +1,23 @@
 // Mutants (injected bugs, see inject.ts) in the handling of disks that drop writes (invariants S5 to S7).
+import type { Task } from '../../../core/block/task.ts';
 import { ChecksumCache } from '../../../core/mirror/checksums/cache.ts';
 import { CrossCheck } from '../../../core/mirror/checksums/cross-check.ts';
 import { CHECKSUM } from '../../../core/mirror/checksums/block-checksum.ts';
 import { ChecksumPrefetcher } from '../../../core/mirror/checksums/prefetch.ts';
+import type { ChecksumState } from '../../../core/mirror/checksums/settlement.ts';
 import { ChecksumTable } from '../../../core/mirror/checksums/table.ts';
 import { Leg } from '../../../core/mirror/legs/leg.ts';
 import { RegionCopy } from '../../../core/mirror/resync/region-copy.ts';
 import { RegionScrubber } from '../../../core/mirror/scrub/scrub-region.ts';
-import { runDroppedWrites, runForeignData } from '../scenarios/dropped-writes.ts';
+import {
+  runDroppedWrites,
+  runFaultyCrossCheck,
+  runForeignData,
+} from '../scenarios/dropped-writes.ts';
 import { mutantFactory, patchMethod, type Mutant } from './inject.ts';
 
 const dropMutant = mutantFactory(runDroppedWrites);
+const crossCheckMutant = mutantFactory(runFaultyCrossCheck);
 const foreignMutant = mutantFactory(runForeignData);
 
 export const DROPPED_WRITE_MUTANTS: readonly Mutant[] = [
@@ -44,6 +51,21 @@ export const DROPPED_WRITE_MUTANTS: readonly Mutant[] = [
   ),
   dropMutant('copy a hole without verifying it', 62, () =>
     patchMethod(RegionCopy.prototype, 'verifyHole', (_, call) => call({ mayDifferOnDisk: true })),
+  ),
+  crossCheckMutant('accept the only matching checksum although a leg is unreadable', 2, () =>
+    patchMethod(CrossCheck.prototype, 'decide', (_, call, [block, versions]) =>
+      call(block, versions, true),
+    ),
+  ),
+  crossCheckMutant('erase the checksums of a conflict that could not be listed', 6, () =>
+    patchMethod<{ state: ChecksumState }, [readonly number[]]>(
+      CrossCheck.prototype,
+      'recordConflicts',
+      function* ({ state }, call, [blocks]): Task {
+        yield* call() as Task;
+        for (const block of blocks) state.table.put(block, CHECKSUM.UNKNOWN);
+      },
+    ),
   ),
   foreignMutant('leave the former content of a new leg at a bad block', 5, () =>
     patchMethod(Leg.prototype, 'markForeign', () => undefined),

@@ -17,7 +17,11 @@ import { genClientOptions, genStalledClientOptions } from '../clients/options.ts
 import { DOUBLE_EJECTION_CASES, runDoubleEjection } from '../scenarios/double-ejection.ts';
 import { runDegradedCrash } from '../scenarios/degraded-crash.ts';
 import { runDirtyAreas } from '../scenarios/dirty-areas.ts';
-import { runDroppedWrites, runForeignData } from '../scenarios/dropped-writes.ts';
+import {
+  runDroppedWrites,
+  runFaultyCrossCheck,
+  runForeignData,
+} from '../scenarios/dropped-writes.ts';
 import { genGrowOptions } from '../harness/grow.ts';
 import { runDegradedGrow } from '../scenarios/degraded-grow.ts';
 import { GROW_CASES, runGrow } from '../scenarios/grow.ts';
@@ -139,6 +143,7 @@ export const SCENARIO_KINDS = {
   'sums-coverage': scriptedKind(2, 20, runChecksumCoverage),
   'stalled-sums': scriptedKind(0, 250, runStalledChecksums),
   'dropped-writes': scriptedKind(1, 500, runDroppedWrites),
+  'faulty-cross-check': scriptedKind(0, 20, runFaultyCrossCheck),
   'foreign-data': scriptedKind(0, 200, runForeignData),
   rot: scriptedKind(3, 30, runCorruption),
   'bad-blocks': scriptedKind(0, 100, runBadBlocks),

@@ -3,13 +3,18 @@
  *
  * In `runDroppedWrites`, one leg drops the data of a client write, its checksum, or both. The seed
  * selects the block's history, the state of the checksum cache, and what touches the block first.
+ * In `runFaultyCrossCheck`, the leg drops both, and a second fault strikes when a read finds the dispute.
  * In `runForeignData`, a used disk joins the mirror, and the rebuild leaves one block unwritten.
  */
 
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 import { CHECKSUM_BLOCK_SECTORS } from '../../../core/mirror/checksums/block-checksum.ts';
-import { locateChecksums, type SectorRange } from '../../../core/mirror/format/layout.ts';
+import {
+  locateChecksums,
+  locateSuperblocks,
+  type SectorRange,
+} from '../../../core/mirror/format/layout.ts';
 import { addLeg } from '../../../core/mirror/legs/membership.ts';
 import type { ScrubRepair } from '../../../core/mirror/scrub/scrub-report.ts';
 import { Prng } from '../../support/util/prng.ts';
@@ -34,6 +39,10 @@ const SETTLE_MS = 20_000;
 
 export function runDroppedWrites(seed: number, trace: Trace = null): SimResult {
   return runScenario(genScenarioOptions(seed), trace, (sim) => new Scenario(sim).dropClientWrite());
+}
+
+export function runFaultyCrossCheck(seed: number, trace: Trace = null): SimResult {
+  return runScenario(genScenarioOptions(seed), trace, (sim) => new Scenario(sim).failCrossCheck());
 }
 
 export function runForeignData(seed: number, trace: Trace = null): SimResult {
@@ -162,6 +171,39 @@ class Scenario {
     else this.submit(REQ_OP.WRITE, this.block);
     this.settle();
     this.mayFail = false;
+  }
+
+  /** Reads may fail here, but must never return the old data, although that matches its own checksum. */
+  failCrossCheck(): void {
+    const { sim, prng, range } = this;
+    const legDisks = sim.disks.slice(0, sim.options.legs);
+    const liar = prng.below(legDisks.length);
+    const liarFaults = at(legDisks, liar).faults;
+    this.fill(true);
+    liarFaults.dropWrites(range);
+    liarFaults.dropWrites(this.getChecksumArea(liar));
+    this.submit(REQ_OP.WRITE, this.block);
+    this.settle();
+    liarFaults.clear();
+    this.restart();
+
+    const fault = prng.pick(['new data is unreadable', 'superblocks are unwritable']);
+    for (const { faults, sectors } of legDisks) {
+      if (fault === 'superblocks are unwritable') {
+        const first = locateSuperblocks(sectors).b;
+        faults.add({ kind: 'write', first, last: sectors, errno: ERRNO.EIO, remaining: Infinity });
+      } else if (faults !== liarFaults) faults.addBadBlocks(range.firstSector, range.firstSector);
+    }
+    this.mayFail = true;
+    for (let i = 0; i < legDisks.length; i += 1) this.submit(REQ_OP.READ, this.block);
+    this.settle();
+    sim.crash(false);
+    for (const { faults } of legDisks) {
+      faults.clear();
+      faults.clearBadBlocks();
+    }
+    sim.restart(sim.present);
+    this.readAll();
   }
 
   addUsedDisk(): void {
