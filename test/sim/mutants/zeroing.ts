@@ -4,6 +4,7 @@ import type { Task } from '../../../core/block/task.ts';
 import { UnzeroedMap } from '../../../core/mirror/bitmap/unzeroed-map.ts';
 import { DirtyLog } from '../../../core/mirror/bitmap/write-intent.ts';
 import type { Leg } from '../../../core/mirror/legs/leg.ts';
+import type { ZeroingContext } from '../../../core/mirror/state.ts';
 import { ZeroingBatch } from '../../../core/mirror/zeroing/batch.ts';
 import { Zeroing } from '../../../core/mirror/zeroing/zeroing.ts';
 import { MirrorWrite } from '../../../core/mirror/io/write.ts';
@@ -12,6 +13,7 @@ import { mutantFactory, patchMethod, type Mutant } from './inject.ts';
 
 const defineMutant = mutantFactory(SCENARIO_KINDS.unzeroed.run);
 const defineLegMutant = mutantFactory(SCENARIO_KINDS['unzeroed-legs'].run);
+const defineLossMutant = mutantFactory(SCENARIO_KINDS['lost-zeros'].run);
 
 export const ZEROING_MUTANTS: readonly Mutant[] = [
   defineMutant('a write does not wait for its space to be zeroed', 1, () => {
@@ -62,6 +64,16 @@ export const ZEROING_MUTANTS: readonly Mutant[] = [
       ZeroingBatch.prototype,
       'hasAllZeros',
       (_, __, [leg]) => leg.isActive,
+    );
+  }),
+  defineLossMutant('a batch ignores a failed sync between its zeros and its flush', 1, () => {
+    patchMethod<{ errorSerial: number; mirror: ZeroingContext }>(
+      ZeroingBatch.prototype,
+      'isOutdated',
+      (batch, call) => {
+        batch.errorSerial = batch.mirror.writebackErrors.serial;
+        return call();
+      },
     );
   }),
   defineMutant('a write counts as stored although its batch has not written the data', 6, () => {

@@ -22,6 +22,7 @@ import {
   runFaultyCrossCheck,
   runForeignData,
 } from '../scenarios/dropped-writes.ts';
+import { runLostZeros } from '../scenarios/lost-zeros.ts';
 import { genGrowOptions } from '../harness/grow.ts';
 import { runDegradedGrow } from '../scenarios/degraded-grow.ts';
 import { GROW_CASES, runGrow } from '../scenarios/grow.ts';
@@ -144,6 +145,7 @@ export const SCENARIO_KINDS = {
   'stalled-sums': scriptedKind(0, 250, runStalledChecksums),
   'dropped-writes': scriptedKind(1, 500, runDroppedWrites),
   'faulty-cross-check': scriptedKind(0, 20, runFaultyCrossCheck),
+  'lost-zeros': scriptedKind(0, 6, runLostZeros),
   'foreign-data': scriptedKind(0, 200, runForeignData),
   rot: scriptedKind(3, 30, runCorruption),
   'bad-blocks': scriptedKind(0, 100, runBadBlocks),
