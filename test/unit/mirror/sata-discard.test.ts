@@ -12,7 +12,9 @@ const SECTORS = REGIONS * REGION_SECTORS;
 const OLD_BYTE = 7;
 
 /** Returns a mirror whose disks hold OLD_BYTE, and a function that returns the data of a leg without its discards. */
-function createSsdMirror(options: { checksums?: boolean; isUnzeroed?: boolean } = {}) {
+function createSsdMirror(
+  options: { checksums?: boolean; isUnzeroed?: boolean; legs?: number } = {},
+) {
   const layout = { zeroed: true, checksums: true, regionSectors: REGION_SECTORS, ...options };
   const fixture = new MirrorFixture(REGIONS, layout);
   const oldData = new Uint8Array(SECTORS * 512).fill(OLD_BYTE);
@@ -113,6 +115,22 @@ describe("a client's zeros survive the return of discarded data", () => {
     reAddLeg(fixture.mirror, leg, at(fixture.legs, 1), false, () => undefined);
     fixture.advanceTime(1000);
     expect(fixture.states()).toBe('in-sync in-sync');
+    expectZeros(mirror);
+  });
+
+  it('after a resync that also writes to a hard disk', () => {
+    const mirror = createSsdMirror({ legs: 3 });
+    const { fixture } = mirror;
+    const hardDisk = at(fixture.legs, 2);
+    Object.assign(hardDisk, { limits: { ...hardDisk.limits, slowZeroes: false } });
+    expect(fixture.stop()).toBe(ERRNO.OK);
+    fixture.start([0]);
+    fixture.writeSectors(...RANGE, 0);
+    expect(fixture.stop()).toBe(ERRNO.OK);
+    fixture.reAddsStaleLegs = true;
+    fixture.start();
+    fixture.advanceTime(1000);
+    expect(fixture.states()).toBe('in-sync in-sync in-sync');
     expectZeros(mirror);
   });
 });

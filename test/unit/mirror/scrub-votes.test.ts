@@ -122,6 +122,25 @@ it.each([
   expect(fixture.mirror.scrub.voters).toEqual(voters);
 });
 
+it.each([0, 1])(
+  'does not let corrupt leg %i win a vote after a crash during the repair of a read error',
+  (corrupt) => {
+    const fixture = createWrittenFixture(3);
+    const [goodData] = readContents(fixture);
+    const faultyLeg = at(fixture.legs, 2);
+    corruptLeg(fixture, corrupt);
+    for (const leg of fixture.legs) leg.heldArea = 'superblock';
+    faultyLeg.failureRule = { op: REQ_OP.READ, area: 'data' };
+    for (let i = 0; i < 3; i += 1) fixture.read(3);
+    expect(faultyLeg.held).not.toEqual([]);
+    faultyLeg.failureRule = null;
+    for (const leg of fixture.legs) leg.heldArea = null;
+    fixture.start();
+    runScrub(fixture, 'majority');
+    expect(readContents(fixture)).toEqual([goodData, goodData, goodData]);
+  },
+);
+
 it('resyncs dirty regions after a crash from the majority instead of from a corrupt first leg', () => {
   const fixture = createWrittenFixture(3);
   const before = readContents(fixture);

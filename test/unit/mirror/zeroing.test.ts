@@ -132,6 +132,24 @@ it('copies the written regions to a new leg first, and has it in sync before the
   expect(fixture.mirror.zeroing.progress()).toBeNull();
 });
 
+it('zeroes a leg again that was rolled back to an image from the time of the zeroing', () => {
+  const fixture = new MirrorFixture(16, { zeroed: true, isUnzeroed: true });
+  const leg = at(fixture.legs, 1);
+  const lastRegion = fixture.dataSectors - fixture.regionSectors;
+  leg.overwriteAt(lastRegion, new Uint8Array(4096).fill(9));
+  const image = fixture.readImage(leg);
+  fixture.mirror.throttle.limits = DEFAULT_RESYNC_RATE;
+  fixture.advanceTime(60_000);
+  expect(fixture.mirror.zeroing.progress()).toBeNull();
+  expect(fixture.stop()).toBe(ERRNO.OK);
+  fixture.restoreImage(leg, image);
+  fixture.mirrorOptions = {};
+  fixture.start();
+  fixture.advanceTime(60_000);
+  expect(fixture.states()).toBe('in-sync in-sync');
+  expect(fixture.readImage(leg, fixture.dataSectors).indexOf(9)).toBe(-1);
+});
+
 it('leaves the zeroing to the background only if it would take more than 30 seconds', () => {
   const decide = (elapsedMs: number, doneMib: number, totalMib: number): boolean =>
     isTooSlow({ elapsedMs, doneSectors: doneMib * MIB, totalSectors: totalMib * MIB });

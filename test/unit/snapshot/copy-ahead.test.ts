@@ -10,6 +10,7 @@ import { MirrorTarget } from '../../../core/target/mirror.ts';
 import { runUntilIdle } from '../../support/fakes/manual-loop.ts';
 import {
   CHUNK_BYTES,
+  CHUNK_SECTORS,
   makeId,
   makeOptions,
   runOperation,
@@ -186,6 +187,30 @@ describe('the copies that were made ahead', () => {
       expect(f.names).toEqual(['#s']);
     },
   );
+
+  it('outlast an unflushed write of the old content after a crash, which a power cut can undo', () => {
+    const f = withWindow();
+    const chunk = 8;
+    const getOrigin = (): Uint8Array =>
+      f.disk.bytes.subarray(chunk * CHUNK_BYTES, (chunk + 1) * CHUNK_BYTES);
+    f.write(chunk, 3);
+    let durable = getOrigin().slice();
+    f.disk.fault = ({ op }) => {
+      if (op === REQ_OP.FLUSH) durable = getOrigin().slice();
+      return 0;
+    };
+    // The write arrives before the layer has compared its copies with the origin.
+    const request = { sector: chunk * CHUNK_SECTORS, bytes: new Uint8Array(CHUNK_BYTES).fill(1) };
+    const errnos: number[] = [];
+    SnapshotLayer.open(f.options, (opened) =>
+      sendBio(unwrap(opened), REQ_OP.WRITE, request, (errno) => errnos.push(errno)),
+    );
+    runUntilIdle(f.loop);
+    expect(errnos).toEqual([ERRNO.OK]);
+    getOrigin().set(durable);
+    f.reopen();
+    expect(f.read('s', chunk)).toEqual([1]);
+  });
 
   it('are not copied again for the next snapshot', () => {
     const f = withWindow();
