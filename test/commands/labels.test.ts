@@ -2,6 +2,7 @@
 import { cpSync, mkdirSync, readFileSync, rmSync, truncateSync, writeFileSync } from 'node:fs';
 
 import { isWriteOp } from '../../core/block/op.ts';
+import { LABEL_SECTORS } from '../../core/mirror/format/layout.ts';
 import { FileDevice } from '../../daemon/host/files/file-device.ts';
 import { needs } from '../support/capabilities.ts';
 import {
@@ -222,6 +223,27 @@ describe('an enlarged disk', () => {
     }
     await ok('scrub data');
   });
+
+  it('is assembled without a record after a power cut that follows the update of its label', async () => {
+    const [a, b] = await createMirror();
+    enlarge('a', a, 12);
+    enlarge('b', b, 12);
+    let labelWrites = 0;
+    let image: Buffer | undefined;
+    const { submit } = FileDevice.prototype;
+    FileDevice.prototype.submit = function (bio) {
+      if (isWriteOp(bio.op) && this.name === a) {
+        if (bio.sector < LABEL_SECTORS) labelWrites += 1;
+        else if (labelWrites > 0) image ??= readFileSync('a');
+      }
+      submit.call(this, bio);
+    };
+    await ok('resize data').finally(() => (FileDevice.prototype.submit = submit));
+    await ok('remove data');
+    writeFileSync('cut', image ?? '');
+    await ok(`assemble ${attach(path('cut'))} --read-only`);
+    await expectPattern(7, 0, 1);
+  });
 });
 
 describe('a damaged label', () => {
@@ -303,6 +325,14 @@ describe('an overwritten label', () => {
     reuse(b, 'wipefs');
     await start();
     expect((await status()).conditions[0]?.command).toMatch(new RegExp(`--adopt ${b}$`));
+  });
+
+  it('is left alone by zero-superblock', async () => {
+    const [a] = await createMirror();
+    await ok('remove data');
+    const head = reuse(a, 'sfdisk').subarray(0, MIB);
+    await ok(`zero-superblock ${a}`);
+    expect(readMib(a, 0).equals(head)).toBe(true);
   });
 
   it('protects a disk that had failed before', async () => {
