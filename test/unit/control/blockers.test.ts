@@ -39,6 +39,18 @@ it('suggests no replacement of a slow leg', () => {
   expect(conditions).toMatchObject([{ code: 'leg-slow', command: null }]);
 });
 
+it('suggests replacing a broken leg only if it cannot have the last copy of a bad block', () => {
+  const broken = makeLegStatus(1, {
+    state: 'failed',
+    cause: { code: 'io-error', operation: 'write', errno: 'EIO' },
+    recovery: { code: 'needs-re-add', attempts: 0, lastError: null },
+  });
+  const findRemedy = (badBlocks: DeviceStatus['badBlocks']) =>
+    makeDeviceStatus({ legs: [makeLegStatus(0), broken], badBlocks }).conditions[0]?.remedy;
+  expect(findRemedy([])).toBe('replace');
+  expect(findRemedy([{ firstSector: 8, sectors: 8 }])).toBe('re-add');
+});
+
 it('needs attention if no leg accepts the zeros for new space', () => {
   const progress = { doneBytes: 0, totalBytes: 1, bytesPerSecond: null, etaSeconds: null };
   const { conditions } = makeDeviceStatus({

@@ -14,11 +14,13 @@ class Cluster {
   runs = ['first'];
   readonly mirrors = new Map<string, Mirror>();
   readonly confirmed: string[] = [];
+  onConsent = (): void => undefined;
 
   /** Gives a host a mirror with these in-sync legs, which waits for the legs of the hosts in `lost`. */
   setMirror(host: string, epoch: number, inSync: string, lost = ''): void {
     const legs = Array.from(inSync, (one) => ({ leg: toLeg(one), state: 'in-sync' as const }));
-    this.mirrors.set(host, { epoch, legs, waitsFor: Array.from(lost, toLeg), legStatesToken: '' });
+    const legStatesToken = `${inSync}/${lost}`;
+    this.mirrors.set(host, { epoch, legs, waitsFor: Array.from(lost, toLeg), legStatesToken });
   }
 
   connect(node: string): VolumeWitness {
@@ -37,7 +39,10 @@ class Cluster {
       nowMs: () => 0,
       listMembers: () => this.runs.map(createMember),
       getRun: () => 'run',
-      askConsent: () => Promise.resolve({ run: 'run', serial: 0 }),
+      askConsent: () => {
+        this.onConsent();
+        return Promise.resolve({ run: 'run', serial: 0 });
+      },
       readMirror: () => Promise.resolve(this.mirrors.get(node)),
       startMirror: () => Promise.resolve(),
       confirmFenced: () => Promise.resolve(void this.confirmed.push(node)),
@@ -78,6 +83,14 @@ it('keeps its vote while one member has not restarted', async () => {
   cluster.runs = ['restarted', 'second'];
   await b.takeOver(SERVER);
   expect(await b.peek()).toMatchObject({ primary: 'b', epoch: 2 });
+});
+
+it('gives no vote to a host that dmio failover has dropped while it was asked for its consent', async () => {
+  const { cluster, a, b } = await createAgreed('ab');
+  cluster.runs = ['restarted'];
+  cluster.onConsent = () => cluster.setMirror('a', 1, 'a');
+  await a.agree();
+  await expect(b.takeOver(SERVER)).rejects.toThrow('cannot confirm');
 });
 
 it('continues after a move that it has not learned of', async () => {

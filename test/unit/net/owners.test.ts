@@ -32,6 +32,7 @@ import {
   connectAsWriter,
   type NbdConnection,
 } from '../../../daemon/nbd/remote/connect.ts';
+import { confirmFence } from '../../../daemon/nbd/remote/fence.ts';
 import { OwnerFiles } from '../../../daemon/state/owner-files.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { encodeRequest } from '../../support/nbd/messages.ts';
@@ -183,6 +184,26 @@ it('locks out a host from its last write until the work has failed, and then rea
   });
   await expect(lockout).rejects.toThrow('the leg is stale');
   expect(await write(await connectWriter(A, 'reconnect'), 8)).toBe(0);
+});
+
+it('takes no refusal for the confirmation of a fence, because a write may still be running', async () => {
+  const { disk, server, uri, connectWriter } = await serve();
+  const { socket, serverInfo } = await connectWriter(A);
+  const session = {
+    keys: [],
+    writer: A,
+    sessionId: serverInfo.sessionId ?? '',
+    serverId: undefined,
+  };
+  disk.stall();
+  socket.socket.write(encodeRequest({ type: COMMAND.WRITE, length: 512 }, Buffer.alloc(512, 7)));
+  await pollUntil(() => disk.stalledCount === 1);
+  const attempt = server.owners.withHostLockedOut(['disk'], A.host, () =>
+    confirmFence(uri, session),
+  );
+  await expect(attempt.finally(() => disk.release())).rejects.toThrow('taking over');
+  await confirmFence(uri, session, NEVER_MS);
+  expect(disk.bytes[0]).toBe(7);
 });
 
 it('does not disturb an owner on another host than the one that is locked out', async () => {

@@ -47,6 +47,12 @@ it('recognizes an object that is new again', () => {
   expect([isNewer(createVolume(), created), isNewer(created, created)]).toEqual([true, false]);
 });
 
+it('recognizes an object that was restored to before its first start', () => {
+  const status = { epoch: 0, inSync: [], provisioned: false };
+  const created = createVolume({ spec: { createMarker: 'uid' }, status });
+  expect(isNewer(createVolume(), created)).toBe(true);
+});
+
 it('ignores a later generation that differs only in the copy of a namespace', () => {
   const copies = { namespace: { labels: { team: 'new' }, annotations: {} } };
   const later = createVolume({ metadata: { generation: 6 }, spec: { copies } });
