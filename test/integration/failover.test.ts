@@ -136,6 +136,7 @@ it('refuses a volume whose remaining leg is outdated, and continues the others',
     'good continued',
     'stale refused',
   ]);
+  expect(volumes.at(-1)?.message).toContain('only a has a leg that is in sync');
   await startGuest(b, 1, 'good');
   expect((await b.status()).role).toBe('forward');
 });
