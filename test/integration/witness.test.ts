@@ -401,6 +401,21 @@ it.concurrent(
     }),
 );
 
+it.concurrent('keeps the leg of a host that hangs briefly while the witness has no vote', () =>
+  WitnessPair.run(root, async (pair) => {
+    const { a, b, etcd } = pair;
+    await a.ok('set data --leg-timeout 600');
+    const writer = await pair.startWriter(a);
+    await etcd.kill();
+    const wake = await pair.lose(b, 'hangs');
+    await etcd.start();
+    await pair.waitForReason(a, /has no vote/);
+    expect((await a.status()).legs.map(({ state }) => state)).toEqual(['in-sync', 'in-sync']);
+    await wake();
+    await waitForNewWrite(writer);
+  }),
+);
+
 it.concurrent('fails over with a witness that was emptied while both hosts were running', () =>
   WitnessPair.run(root, async (pair) => {
     const writer = await pair.startWriter(pair.b);
