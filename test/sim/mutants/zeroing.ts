@@ -1,6 +1,7 @@
 // Mutants (injected bugs, see inject.ts) for core/mirror/zeroing. They are part of the `native` suite.
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { Task } from '../../../core/block/task.ts';
+import type { LegPlan } from '../../../core/mirror/assemble/select-superblock.ts';
 import { UnzeroedMap } from '../../../core/mirror/bitmap/unzeroed-map.ts';
 import { DirtyLog } from '../../../core/mirror/bitmap/write-intent.ts';
 import type { Leg } from '../../../core/mirror/legs/leg.ts';
@@ -8,6 +9,7 @@ import type { ZeroingContext } from '../../../core/mirror/state.ts';
 import { ZeroingBatch } from '../../../core/mirror/zeroing/batch.ts';
 import { Zeroing } from '../../../core/mirror/zeroing/zeroing.ts';
 import { MirrorWrite } from '../../../core/mirror/io/write.ts';
+import { FormattedLegs } from '../devices/formatted-legs.ts';
 import { SCENARIO_KINDS } from '../runner/kinds.ts';
 import { mutantFactory, patchMethod, type Mutant } from './inject.ts';
 
@@ -82,6 +84,22 @@ export const ZEROING_MUTANTS: readonly Mutant[] = [
       return ERRNO.OK;
     });
   }),
+  defineMutant(
+    'a start trusts the unwritten regions of a leg that has missed some zeros',
+    165,
+    () => {
+      patchMethod(FormattedLegs.prototype, 'prepareReAdds', (_, call) => {
+        const assembly = call() as { legs: readonly LegPlan[] };
+        const legs = assembly.legs.map((plan) => {
+          const { state, onDisk } = plan;
+          if (state === 'in-sync' || onDisk === null) return plan;
+          const superblock = { ...onDisk.superblock, isZeroing: false };
+          return { ...plan, onDisk: { ...onDisk, superblock } };
+        });
+        return { ...assembly, legs };
+      });
+    },
+  ),
   defineLegMutant('a rebuild leaves space unzeroed without setting the flag', 1, () => {
     patchMethod<Zeroing>(
       Zeroing.prototype,
