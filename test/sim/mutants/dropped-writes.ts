@@ -44,7 +44,7 @@ export const DROPPED_WRITE_MUTANTS: readonly Mutant[] = [
       (_, call, [, checksum]) => (checksum === CHECKSUM.UNKNOWN ? undefined : call()),
     ),
   ),
-  dropMutant('believe a checksum of a conflict that one disk has failed to erase', 59, () =>
+  dropMutant('believe a checksum of a conflict that one disk has failed to erase', 97, () =>
     patchMethod(ChecksumCache.prototype, 'listStored', (_, call) =>
       (call() as number[]).filter((checksum) => checksum !== CHECKSUM.UNKNOWN),
     ),
