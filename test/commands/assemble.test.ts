@@ -2,15 +2,7 @@
 // of each leg. To assemble a mirror is to start it from that metadata. `dmio create` and `dmio
 // assemble` must refuse to proceed if data would be lost.
 //
-// In a split brain, two legs have run separately, so each may have writes that the other lacks. A
-// stale leg is present but has missed writes.
-//
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
-// mirror with 64 KiB regions whose legs (copies) are a.img and b.img. `write` and `expectPattern`
-// take a fill byte, an offset and a length, both in MiB. The first argument of `expectRefused` is
-// the expected exit code: 1 (failed), 2 (invalid usage), 4 (no such device or leg), 5 (busy or data
-// would be lost).
+// In a split brain, two legs have run separately, so each may have writes that the other lacks.
 import {
   copyFileSync,
   existsSync,

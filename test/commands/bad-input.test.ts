@@ -1,11 +1,6 @@
 // Tests that `dmio` answers bad input with a one-line error and the right exit code, and neither
 // creates nor modifies a file. These tests check the wording of the messages. A leg is a file,
 // device or NBD export that stores a device's data.
-//
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test. The first argument of `expectRefused` is the
-// expected exit code: 1 (failed), 2 (invalid usage), 3 (daemon unreachable), 4 (no such device or
-// leg), 5 (busy or data would be lost).
 import {
   existsSync,
   mkdirSync,

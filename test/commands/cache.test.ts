@@ -1,10 +1,6 @@
 // Tests the `--cache` option of a leg (a file or disk that stores a device's data): parsing,
 // persistence across a restart, and the effect on the file descriptor. `--cache none` opens the leg
 // with O_DIRECT, and `--cache writeback` uses the page cache.
-//
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test. The first argument of `expectRefused` is the
-// expected exit code: 1 (failed), 2 (invalid usage).
 import { constants, mkdirSync, readdirSync, readFileSync, readlinkSync } from 'node:fs';
 
 import { needs } from '../support/capabilities.ts';

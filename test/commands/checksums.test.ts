@@ -3,11 +3,6 @@
 // checks a single leg. Exit code 13 means that corruption was found.
 //
 // A scrub reads and compares all legs.
-//
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
-// offset and a length, both in MiB. The first argument of `expectRefused` is the expected exit
-// code: 1 (failed), 2 (invalid usage), 5 (busy or data would be lost).
 import { execFileSync } from 'node:child_process';
 import { copyFileSync, readFileSync, truncateSync, writeFileSync } from 'node:fs';
 

@@ -1,11 +1,6 @@
 // Tests the output of `dmio` over the life cycle of a device, and the auxiliary commands: version,
 // targets, wait, help, doctor, completion and manual. A mirror is a RAID 1 device, and its legs are
 // the copies of its data.
-//
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test. I/O commands use the syntax of qemu-io. The first
-// argument of `expectRefused` is the expected exit code: 1 (failed), 2 (invalid usage), 4 (no such
-// device or leg), 5 (busy or data would be lost).
 import { chmodSync, mkdirSync, readFileSync, statSync, writeFileSync } from 'node:fs';
 
 import { makeProgram } from '../../cli/program.ts';

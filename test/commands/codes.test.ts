@@ -2,13 +2,8 @@
 // states without parsing messages. The codes are defined in core/control/refusal.ts and
 // core/base/reasons.ts.
 //
-// A stale leg is present but has missed writes. In a split brain, two legs have run separately, so
-// each may have writes that the other lacks. A rollback means that a leg was replaced with an older
-// image of itself.
-//
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
-// mirror with 64 KiB regions whose legs (copies) are a.img and b.img.
+// In a split brain, two legs have run separately, so each may have writes that the other lacks. A
+// rollback means that a leg was replaced with an older image of itself.
 import { copyFileSync, renameSync } from 'node:fs';
 
 import type { EventStatus } from '../../core/control/status.ts';

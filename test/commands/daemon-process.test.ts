@@ -1,11 +1,7 @@
 // Tests the behavior of dmiod, `dmio` and `dmio serve` that needs real processes: sockets, standard
 // streams, terminals and signals. test/commands covers what the individual commands do.
 //
-// `dmio serve` serves a single device without a separate daemon. A leg is one copy of a RAID 1
-// mirror's data.
-//
-// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
-// runs a `dmio` command that must succeed.
+// `dmio serve` serves a single device without a separate daemon.
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import {

@@ -2,10 +2,6 @@
 // files or devices that hold its copies). A new mirror overwrites its legs, and by
 // default stores metadata at the end of each leg. The images come from the real mkfs and sfdisk
 // programs.
-//
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test. The first argument of `expectRefused` is the
-// expected exit code: 1 (failed), 5 (busy or data would be lost).
 import { execFileSync } from 'node:child_process';
 import { createHash } from 'node:crypto';
 import { copyFileSync, mkdirSync, readFileSync, truncateSync, writeFileSync } from 'node:fs';

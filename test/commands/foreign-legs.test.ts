@@ -1,13 +1,8 @@
 // Tests a foreign file that appears at the path of a mirror's leg (one copy of its data). The
 // automatic re-add must never overwrite such a file. Only an operator's command may do so.
 //
-// A foreign file is any file other than the one that the mirror last used at that path. A re-add
-// returns a failed or missing leg to the mirror and resyncs it. The daemon attempts re-adds by
-// itself, and `re-add-delay = 0.1` makes it do so quickly.
-//
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test. The first argument of `expectRefused` is the
-// expected exit code: 5 (busy or data would be lost).
+// A foreign file is any file other than the one that the mirror last used at that path. The daemon
+// attempts re-adds by itself, and `re-add-delay = 0.1` makes it do so quickly.
 import { renameSync, truncateSync, writeFileSync } from 'node:fs';
 import { COMMAND } from '../../core/nbd/proto.ts';
 import { encodeRequest } from '../support/nbd/messages.ts';

@@ -1,12 +1,6 @@
 // Tests commands that reuse legs that carry the metadata of another, stopped mirror. A refused
 // command must leave that metadata intact, and a command that succeeds with --force must erase it.
 // The metadata is at the end of a leg, so the tests also cover leg files that have grown.
-//
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
-// mirror with 64 KiB regions whose legs (copies) are a.img and b.img. `write` and `expectPattern`
-// take a fill byte, an offset and a length, both in MiB. The first argument of `expectRefused` is
-// the expected exit code: 1 (failed), 2 (invalid usage), 5 (busy or data would be lost).
 import {
   appendFileSync,
   copyFileSync,

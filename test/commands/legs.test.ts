@@ -1,16 +1,8 @@
 // Tests `dmio leg add`, `fail`, `remove`, `re-add` and `replace` on a running mirror.
 //
-// A re-add returns a failed or missing leg to the mirror and resyncs it. The device record is the
-// JSON file in the daemon's state directory that lists a device's legs and options. A
-// `TaggedWriter` is a client that keeps writing, and its `WriteOracle` knows which contents each
-// block may have.
-//
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
-// mirror with 64 KiB regions whose legs (copies) are a.img and b.img. `write` and `expectPattern`
-// take a fill byte, an offset and a length, both in MiB. The first argument of `expectRefused` is
-// the expected exit code: 1 (failed), 2 (invalid usage), 4 (no such device or leg), 5 (busy or data
-// would be lost).
+// The device record is the JSON file in the daemon's state directory that lists a device's legs and
+// options. A `TaggedWriter` is a client that keeps writing, and its `WriteOracle` knows which
+// contents each block may have.
 import { existsSync, linkSync, mkdirSync, readFileSync, rmSync, rmdirSync } from 'node:fs';
 
 import { Prng } from '../support/util/prng.ts';

@@ -6,11 +6,6 @@
 // The engines are "uring" (io_uring) and "node" (the I/O functions of Node.js). `runIo` takes
 // commands in the syntax of qemu-io and returns those that failed, each followed by its NBD error
 // (5 is EIO) or by "other bytes" for wrong data.
-//
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test. `create` makes "data", a 16 MiB RAID 1 mirror
-// whose legs (copies) are a.img and b.img. `write` and `expectPattern` take a fill byte, an offset
-// and a length, both in MiB.
 import { truncateSync } from 'node:fs';
 
 import type { CommandName } from '../../core/control/commands.ts';

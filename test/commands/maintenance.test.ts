@@ -2,11 +2,6 @@
 // legs (copies) of a mirror. The tests create mismatches by writing directly to the leg files.
 //
 // An event is an entry in the daemon's history of state changes, such as a leg failure.
-//
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
-// offset and a length, both in MiB. The first argument of `expectRefused` is the expected exit
-// code: 1 (failed), 2 (invalid usage), 5 (busy or data would be lost).
 import { writeFileSync } from 'node:fs';
 import { randomBytes } from 'node:crypto';
 

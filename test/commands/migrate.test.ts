@@ -1,9 +1,5 @@
 // Tests turning existing data into a mirror (`dmio create --from`), finding its legs again (`dmio
 // assemble --scan`), and turning a leg back into an ordinary file (`dmio zero-superblock`).
-//
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test. The first argument of `expectRefused` is the
-// expected exit code: 1 (failed), 2 (usage), 4 (not found), 5 (busy or data would be lost).
 import { execFileSync, spawn } from 'node:child_process';
 import { randomBytes } from 'node:crypto';
 import { once } from 'node:events';

@@ -2,9 +2,7 @@
 // a reload applies changes to them. test/unit/net covers the meaning of each rule, and test/integration/interop
 // covers TLS with real peers.
 //
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test. I/O commands use the syntax of qemu-io. `runIo`
-// returns the failed commands with their NBD errors, where 1 is EPERM.
+// `runIo` returns the failed commands with their NBD errors, where 1 is EPERM.
 import { statSync, writeFileSync } from 'node:fs';
 
 import type { StatsReport } from '../../core/control/status.ts';

@@ -2,11 +2,6 @@
 // remote leg becomes unreachable, its host (the peer) may have taken over the mirror. The policy
 // "wait-for-fence" therefore suspends client I/O until the leg returns or the operator confirms that
 // the peer is fenced. An nbdkit process acts as the peer.
-//
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
-// offset and a length, both in MiB. The first argument of `expectRefused` is the expected exit
-// code: 2 (invalid usage), 5 (busy or data would be lost).
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { createNbdkit, type ServerProcess } from '../support/process/nbd-servers.ts';

@@ -1,7 +1,4 @@
 // Tests that `dmio create --preallocate` keeps the leg files of a mirror fully allocated.
-//
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test.
 import { existsSync, statSync, truncateSync } from 'node:fs';
 
 import {

@@ -1,13 +1,7 @@
 // Tests commands on devices that were created with `--read-only`, and the restart command that
 // `dmio remove` suggests for them.
 //
-// A scrub reads and compares all legs. A stale leg is present but has missed writes.
-//
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test. `create` makes "data", a 16 MiB RAID 1 mirror
-// whose legs (copies) are a.img and b.img. `write` and `expectPattern` take a fill byte, an offset
-// and a length, both in MiB. The first argument of `expectRefused` is the expected exit code: 1
-// (failed).
+// A scrub reads and compares all legs.
 import { readFileSync } from 'node:fs';
 
 import {

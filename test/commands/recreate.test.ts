@@ -1,11 +1,5 @@
 // Tests the ways to start a mirror again with all its data after it was removed or failed to start:
 // `dmio resume`, `dmio assemble`, and the command that `dmio remove` suggests.
-//
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
-// mirror with 64 KiB regions whose legs (copies) are a.img and b.img. `write` and `expectPattern`
-// take a fill byte, an offset and a length, both in MiB. The first argument of `expectRefused` is
-// the expected exit code: 1 (failed), 4 (no such device or leg), 5 (busy or data would be lost).
 import { renameSync, symlinkSync } from 'node:fs';
 
 import {

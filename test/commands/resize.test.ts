@@ -1,10 +1,5 @@
 // Tests growing a running device with `dmio resize` after its legs (the files that store its data)
 // were enlarged. Connected clients must see no errors.
-//
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test. I/O commands use the syntax of qemu-io. The first
-// argument of `expectRefused` is the expected exit code: 1 (failed), 2 (invalid usage), 4 (no such
-// device or leg), 5 (busy or data would be lost).
 import { readFileSync, rmdirSync, truncateSync, writeFileSync } from 'node:fs';
 
 import { sectorsToBytes, sectorsFloor } from '../../core/base/units.ts';

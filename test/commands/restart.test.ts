@@ -1,10 +1,4 @@
 // Tests that devices, leg states and written data survive a restart of the daemon.
-//
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
-// mirror with 64 KiB regions whose legs (copies) are a.img and b.img. `write` and `expectPattern`
-// take a fill byte, an offset and a length, both in MiB. The first argument of `expectRefused` is
-// the expected exit code: 1 (failed).
 import { existsSync, mkdirSync, renameSync, rmSync, truncateSync } from 'node:fs';
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';

@@ -1,12 +1,7 @@
 // Tests how `dmio scrub --repair` uses the checksums of 4 KiB blocks to choose which leg (copy) of
 // a mirror is the source of a repair. Exit code 13 means that the legs still differ.
 //
-// `--from LEG` names the source explicitly. `create` makes "data", a 16 MiB RAID 1 mirror whose
-// legs are a.img and b.img.
-//
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
-// offset and a length, both in MiB.
+// `--from LEG` names the source explicitly.
 import { statSync } from 'node:fs';
 
 import {

@@ -2,10 +2,6 @@
 //
 // A `TaggedWriter` is a client that keeps writing, and its `WriteOracle` knows which contents each
 // block may have.
-//
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test. I/O commands use the syntax of qemu-io. The first
-// argument of `expectRefused` is the expected exit code: 1 (failed).
 import { readFileSync, rmdirSync, truncateSync } from 'node:fs';
 
 import { Prng } from '../support/util/prng.ts';

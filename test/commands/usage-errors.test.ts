@@ -1,9 +1,6 @@
 // Tests the mistakes that a newcomer is likely to make after reading only README.md and `dmio
 // --help`, or out of habit from mdadm, zpool and LVM. Each command must either do what the user
 // meant, or print one line that says what to type instead.
-//
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test.
 import { chmodSync, mkdirSync } from 'node:fs';
 
 import { needs, withEnforcedFileModes } from '../support/capabilities.ts';

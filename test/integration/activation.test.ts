@@ -1,9 +1,6 @@
 // Tests systemd-style socket activation (sd_listen_fds(3)) of the dmiod daemon, with Unix and TCP
 // sockets, both named and unnamed. A Python launcher takes the place of systemd: it binds the
 // sockets, sets the LISTEN_* variables and executes the daemon.
-//
-// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
-// runs a `dmio` command that must succeed.
 import { writeFileSync } from 'node:fs';
 
 import { isReady, startWithWrapper, TEST_ENGINE } from '../support/process/programs.ts';

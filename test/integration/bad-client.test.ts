@@ -1,8 +1,5 @@
 // Tests that misbehaving NBD clients do not disturb other clients or a clean shutdown. fio acts as
 // the well-behaved client, and writes and verifies data while all kinds of bad clients run.
-//
-// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
-// runs a `dmio` command that must succeed.
 import { randomBytes } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
 

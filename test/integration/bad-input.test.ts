@@ -3,9 +3,6 @@
 //
 // The control socket is the Unix socket through which the `dmio` CLI sends commands. The state
 // directory is where the daemon stores the list of devices to start.
-//
-// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
-// runs a `dmio` command that must succeed.
 import { writeFileSync } from 'node:fs';
 
 import { dmio, dmiod, startDaemon } from '../support/process/programs.ts';

@@ -1,9 +1,6 @@
 // Tests a mirror whose legs (the copies of its data) return real I/O errors. `createFaultyLeg`
 // provides a file on which the test can make one operation fail. Clients must see no error as long
 // as one leg works. The simulator in test/sim covers combinations and orderings of faults.
-//
-// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
-// runs a `dmio` command that must succeed.
 import { rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 

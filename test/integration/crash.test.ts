@@ -5,9 +5,6 @@
 //
 // A leg is one copy of a RAID 1 mirror's data, and a stale leg is one that has missed writes. The
 // state directory holds the device record, a JSON file with a device's legs and their states.
-//
-// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
-// runs a `dmio` command that must succeed.
 import { readFileSync, renameSync, rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 

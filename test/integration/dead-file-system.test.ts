@@ -1,8 +1,5 @@
 // Tests a mirror leg (one copy of the data) on a filesystem that has shut down, as XFS does when
 // its disk dies. After the shutdown, even stat(2) on the leg file fails.
-//
-// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
-// runs a `dmio` command that must succeed.
 import { mkdirSync } from 'node:fs';
 import { join } from 'node:path';
 

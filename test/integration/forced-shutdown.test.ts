@@ -1,9 +1,6 @@
 // Tests that dmiod and `dmio serve` exit promptly, with the right exit code, when a normal shutdown
 // is blocked or interrupted. This needs special handling because Node.js would wait at exit for
 // threads that are blocked in the kernel.
-//
-// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
-// runs a `dmio` command that must succeed.
 import { existsSync, rmSync, writeFileSync } from 'node:fs';
 import { setTimeout as sleep } from 'node:timers/promises';
 

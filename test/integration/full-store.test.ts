@@ -2,9 +2,6 @@
 // legs (the disks that hold a device's data) are loop devices on sparse files in one 16 MiB tmpfs,
 // called the store. With a writeback cache, a write to the full store succeeds, and the following
 // sync fails on every leg.
-//
-// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
-// runs a `dmio` command that must succeed.
 import { mkdirSync, rmSync, truncateSync, writeFileSync } from 'node:fs';
 
 import { needs } from '../support/capabilities.ts';

@@ -6,9 +6,6 @@
 // A leg is a file or NBD export that stores a device's data, and a remote leg is an export. The
 // daemon lists its connections to remote legs in state/connections.json, so that the next daemon
 // knows which servers may still be executing old writes.
-//
-// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
-// runs a `dmio` command that must succeed.
 import { existsSync, rmSync, writeFileSync } from 'node:fs';
 
 import { Sandbox } from '../support/process/sandbox.ts';

@@ -1,8 +1,5 @@
 // Tests that the daemon's `--log-level` option takes precedence over the config file, including
 // after a reload by SIGHUP.
-//
-// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
-// runs a `dmio` command that must succeed.
 import { writeFileSync } from 'node:fs';
 
 import { runSync } from '../support/process/run.ts';

@@ -2,9 +2,6 @@
 // presents the export as a file, and the host kernel mounts that file through a loop device.
 //
 // A mirror is a RAID 1 device, and its legs are the files that hold the copies.
-//
-// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
-// runs a `dmio` command that must succeed.
 import { closeSync, constants, mkdirSync, openSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { spawn } from 'node:child_process';

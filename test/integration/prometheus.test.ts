@@ -1,8 +1,5 @@
 // Tests that every query of the packaged Grafana dashboard, and every metric in the packaged alert
 // rules, returns data from a real Prometheus that scrapes a real daemon.
-//
-// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
-// runs a `dmio` command that must succeed.
 import { spawn } from 'node:child_process';
 import { readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';

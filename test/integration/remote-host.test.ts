@@ -3,11 +3,7 @@
 // leg. A `TaggedWriter` client records its writes in a `WriteOracle`, against which the leg is
 // checked.
 //
-// A leg is one copy of a RAID 1 mirror's data. The daemon must re-add the failed leg by itself when
-// the host returns.
-//
-// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
-// runs a `dmio` command that must succeed.
+// The daemon must re-add the failed leg by itself when the host returns.
 import { spawn } from 'node:child_process';
 import { writeFileSync } from 'node:fs';
 

@@ -2,9 +2,6 @@
 // must fail the leg after its timeout without client errors, and re-add it once all its requests
 // have completed. The leg is a file on a FUSE filesystem backed by an NBD server: `pauseServer`
 // stops the server, and `freeze` stops the whole filesystem.
-//
-// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
-// runs a `dmio` command that must succeed.
 import { writeFileSync } from 'node:fs';
 import { dirname } from 'node:path';
 

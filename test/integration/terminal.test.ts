@@ -1,8 +1,5 @@
 // Tests the commands that draw on a terminal: `dmio top`, `status --watch` and `wait`. A Python
 // script runs each command on a real pseudoterminal and waits for the expected output.
-//
-// The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
-// runs a `dmio` command that must succeed.
 import { Sandbox } from '../support/process/sandbox.ts';
 import { startDaemon } from '../support/process/programs.ts';
 import { runSync } from '../support/process/run.ts';

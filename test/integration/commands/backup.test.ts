@@ -1,9 +1,7 @@
 // Tests `dmio backup`, `dmio verify IMAGE`, and the status and alerts of recurring transfers.
 // integration/backup*.test.ts cover kills, full filesystems and reflinks.
 //
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process. "data" is a 16 MiB mirror on a.img and b.img, whose first 4 MiB hold the byte 1.
-// `write` takes a fill byte, an offset and a length, both in MiB.
+// "data" is a 16 MiB mirror on a.img and b.img, whose first 4 MiB hold the byte 1.
 import { execFileSync } from 'node:child_process';
 import {
   chmodSync,

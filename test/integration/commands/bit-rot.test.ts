@@ -2,9 +2,6 @@
 // leg (copy) of a two-leg RAID 1 mirror. Each scenario flips random bits in the data of one leg
 // file. Some scenarios also flip bits in the checksums and the write-intent bitmap, which follow
 // the data in that file. A round runs ten scenarios.
-//
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test.
 import { closeSync, openSync, readSync, writeSync } from 'node:fs';
 
 import { Prng } from '../../support/util/prng.ts';

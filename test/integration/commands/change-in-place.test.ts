@@ -1,11 +1,5 @@
 // Tests that `dmio set` and `dmio resize` change a running mirror in place, so that everything
 // survives that the mirror knows only in memory.
-//
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test. `create` makes "data", a 16 MiB RAID 1 mirror
-// whose legs (copies) are a.img and b.img. `write` and `expectPattern` take a fill byte, an offset
-// and a length, both in MiB. The first argument of `expectRefused` is the expected exit code: 5
-// (busy or data would be lost).
 import { statSync, truncateSync } from 'node:fs';
 
 import type { ResyncReport } from '../../../core/control/status.ts';

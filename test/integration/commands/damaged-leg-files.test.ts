@@ -1,14 +1,6 @@
 // Tests leg files that are deleted, truncated or replaced by another program. Such a leg no longer
 // counts as a copy of the data, the mirror continues without it, and errors explain how to restore
 // it.
-//
-// A re-add returns a failed or missing leg to the mirror and resyncs it.
-//
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
-// mirror with 64 KiB regions whose legs (copies) are a.img and b.img. `write` and `expectPattern`
-// take a fill byte, an offset and a length, both in MiB. The first argument of `expectRefused` is
-// the expected exit code: 4 (no such device or leg), 5 (busy or data would be lost).
 import {
   copyFileSync,
   existsSync,

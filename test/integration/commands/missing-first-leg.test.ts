@@ -1,14 +1,8 @@
 // Tests repeating the command that created a mirror after the mirror's first leg file was lost. A
 // newly created, empty leg must never become the resync source.
 //
-// A leg is one copy of a RAID 1 mirror's data. `dmio serve` runs one device without a separate
-// daemon. It remembers nothing between runs except what the legs store. Its option
-// --create creates missing leg files.
-//
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
-// offset and a length, both in MiB. The first argument of `expectRefused` is the expected exit
-// code: 1 (failed), 4 (no such device or leg), 5 (busy or data would be lost).
+// `dmio serve` runs one device without a separate daemon. It remembers nothing between runs except
+// what the legs store. Its option --create creates missing leg files.
 import { copyFileSync, existsSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { runSync } from '../../support/process/run.ts';
 import {

@@ -3,10 +3,7 @@
 // effect again after a restart. A safety option must also survive `dmio remove` followed by `dmio
 // assemble`, and a takeover by a host that knows nothing about the mirror.
 //
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
-// offset and a length, both in MiB. `runIo` returns the failed commands, each followed by its NBD
-// error (5 is EIO). The first argument of `expectRefused` is the expected exit code.
+// `runIo` returns the failed commands, each followed by its NBD error (5 is EIO).
 import {
   constants,
   cpSync,

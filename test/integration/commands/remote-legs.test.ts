@@ -6,11 +6,6 @@
 // to the mirror. It starts a bitmap resync, which copies only the regions that the leg missed, or else
 // a full resync. A `TaggedWriter` is a client that keeps writing, and its `WriteOracle` knows which
 // contents each block may have.
-//
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
-// offset and a length, both in MiB. The first argument of `expectRefused` is the expected exit
-// code: 1 (failed), 2 (invalid usage), 5 (busy or data would be lost).
 import {
   copyFileSync,
   existsSync,

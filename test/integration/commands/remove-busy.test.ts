@@ -1,10 +1,6 @@
 // Tests removing a device while requests are in flight on its legs (the files or devices that store
 // its data). The device must disappear immediately, and its legs must be released when the requests
 // complete. `createFaultyLeg` provides a file whose I/O the test can pause.
-//
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process, in a new directory for each test. I/O commands use the syntax of qemu-io. The first
-// argument of `expectRefused` is the expected exit code: 5 (busy or data would be lost).
 import { readdirSync } from 'node:fs';
 
 import { needs } from '../../support/capabilities.ts';

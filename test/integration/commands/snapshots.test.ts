@@ -2,10 +2,8 @@
 // (test/sim/snapshots) covers crashes and I/O errors inside the snapshot layer, and
 // integration/snapshots.test.ts covers concurrent writes and SIGKILL.
 //
-// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
-// test process. `create` makes "data", a 16 MiB mirror on a.img and b.img. `write` and
-// `expectPattern` take a fill byte, an offset and a length, both in MiB. `runIo` returns the
-// qemu-io commands that failed, each followed by its NBD error (5 is EIO, 1 is EPERM).
+// `runIo` returns the qemu-io commands that failed, each followed by its NBD error (5 is EIO, 1 is
+// EPERM).
 import {
   closeSync,
   openSync,

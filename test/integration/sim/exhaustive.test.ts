@@ -2,9 +2,8 @@
 // with each choice of faults and a crash after each event (runner/exhaustive.ts). README.md lists
 // the larger configurations, which take too long for CI.
 //
-// An event is one callback of the simulated clock, such as an I/O completion. A base scenario
-// specifies the number of legs, the requests and the type of crash. A scenario adds the faults, and
-// a case adds the crash point.
+// A base scenario specifies the number of legs, the requests and the type of crash. A scenario adds
+// the faults, and a case adds the crash point.
 import { IS_LONG_RUN, SEED } from '../../support/long-run.ts';
 import { SIM_TIMEOUT_MS } from '../../sim/runner/spawn.ts';
 import {

@@ -1,8 +1,7 @@
 /*
  * Simulator checker for invariant C2: a closed NBD connection causes no further I/O on the device.
  *
- * The reference model is the simulator's record of the values that each sector may hold. An
- * `IoOrigin` is the object that identifies the connection from which a bio came.
+ * An `IoOrigin` is the object that identifies the connection from which a bio came.
  */
 
 import type { Bio } from '../../../core/block/bio.ts';

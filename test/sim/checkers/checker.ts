@@ -6,8 +6,7 @@
  * read from that disk would return now, which includes data in the disk's volatile cache. Sector
  * numbers are relative to the start of the mirror's data.
  *
- * The reference model is the simulator's record of the values that each sector may hold. A remote
- * leg is a disk behind a simulated NBD server.
+ * A remote leg is a disk behind a simulated NBD server.
  */
 
 import { at, wordAt } from '../util/at.ts';

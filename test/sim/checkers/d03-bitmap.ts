@@ -4,8 +4,7 @@
  * as in-sync.
  *
  * The check runs before each daemon start, after each client write, and whenever no I/O is in
- * flight. A leg "shows" the value that a read from its disk would return now, including cached
- * data.
+ * flight.
  */
 
 import { locateBitmap, STATES_PER_SECTOR } from '../../../core/mirror/format/layout.ts';

@@ -4,8 +4,7 @@
  *
  * Assembly is the decision at startup, based on the superblocks, which legs are in sync. An update
  * is one write of the leg states to the superblocks, and it has committed once all in-sync legs
- * store it. The reference model is the simulator's record of the values that each sector may hold.
- * A leg "shows" the value that a read from its disk would return now, including cached data.
+ * store it.
  *
  * The checkers for I4 (flushed data is durable on each in-sync leg) and I5 (any in-sync leg
  * suffices for a restart) examine the legs that are in sync when all disks are assembled together.

@@ -1,7 +1,6 @@
 /*
  * Simulator checker for invariant I4: when a FLUSH or FUA write is acknowledged, the data that it
- * covers is durable on each in-sync leg individually. The reference model is the simulator's record
- * of the values that each sector may hold.
+ * covers is durable on each in-sync leg individually.
  */
 
 import { ERRNO } from '../../../core/base/errno.ts';

@@ -3,10 +3,8 @@
  * single in-sync leg without returning stale data. The check also runs on all sectors whenever no
  * I/O is in flight.
  *
- * The reference model is the simulator's record of the values that each sector may hold. A leg
- * "shows" the value that a read from its disk would return now, including cached data. I1 and I2
- * require that a read returns nothing older than an acknowledged write or an earlier read,
- * respectively.
+ * I1 and I2 require that a read returns nothing older than an acknowledged write or an earlier
+ * read, respectively.
  */
 
 import { ERRNO } from '../../../core/base/errno.ts';

@@ -3,8 +3,7 @@
  * legs, so that the legs are identical once the writes have completed.
  *
  * A leg is up to date in a region if the mirror's in-memory bitmaps say that the leg has a current
- * copy of the region. A leg "shows" the value that a read from its disk would return now, including
- * cached data.
+ * copy of the region.
  */
 
 import type { Simulation } from '../harness/simulation.ts';

@@ -2,8 +2,7 @@
  * Simulator checker for invariant S1: every stored block checksum that the mirror would trust
  * matches the data on the same leg. A wrong checksum would make good data look corrupt. The check
  * runs before each daemon start and whenever no I/O is in flight, but only if the run enables
- * checksums. A leg "shows" the value that a read from its disk would return now, including cached
- * data.
+ * checksums.
  */
 
 import { computeBlockChecksum } from '../../../core/base/nh.ts';

@@ -3,9 +3,8 @@
  * into NBD commands, and fails the run if the server closes the connection without a reason.
  * `ReplyChecker` validates the replies against proto.md, the NBD specification.
  *
- * The reference model is the simulator's record of the values that each sector may hold. An attempt
- * is one transmission of a request. A connection pins memory if the server holds buffers for it
- * that are released only when the client reads replies or sends a payload.
+ * An attempt is one transmission of a request. A connection pins memory if the server holds buffers
+ * for it that are released only when the client reads replies or sends a payload.
  */
 
 import { SECTOR_SIZE } from '../../../core/base/units.ts';

@@ -1,9 +1,9 @@
 /*
  * Injects faults into the metadata area (superblocks, bitmaps and checksums) of simulated legs.
  *
- * An "event" is one callback of the simulated clock, such as an I/O completion. `options.atlas` is
- * the run's fault mode: no errors (`calm`), only recoverable read errors (`latent`), any fault
- * except on one leg called the anchor (`anchor`), or any fault on any leg (`broken`).
+ * `options.atlas` is the run's fault mode: no errors (`calm`), only recoverable read errors
+ * (`latent`), any fault except on one leg called the anchor (`anchor`), or any fault on any leg
+ * (`broken`).
  */
 
 import { Prng } from '../../support/util/prng.ts';

@@ -1,5 +1,4 @@
-// Mutants (injected bugs, see inject.ts) for the per-block data checksums. Each entry gives the
-// bug, a seed with which the simulator detects the bug, and the patch that injects it.
+// Mutants (injected bugs, see inject.ts) for the per-block data checksums.
 //
 // Most of these bugs leave a checksum on a leg that the mirror trusts although it no longer matches
 // the data. The mirror would then mistake a good copy for a corrupt one.

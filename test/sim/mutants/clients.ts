@@ -1,6 +1,5 @@
-// Mutants (injected bugs, see inject.ts) for the NBD server in core/export. Each entry gives the
-// bug, a seed with which the simulator detects the bug, and the patch that injects it. The
-// scenarios send their requests over simulated NBD connections.
+// Mutants (injected bugs, see inject.ts) for the NBD server in core/export. The scenarios send
+// their requests over simulated NBD connections.
 //
 // A session is the server's state for one connection. The arena is the buffer pool that all
 // sessions share, and a slot is one request's buffer in the arena. The buffer of a request that

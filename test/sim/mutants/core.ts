@@ -1,7 +1,6 @@
 /*
  * Mutants (injected bugs, see inject.ts) for the mirror's read, write, flush and resync paths and
- * for dm-io. Each entry gives the bug, a seed with which the simulator detects the bug, and the
- * patch that injects it.
+ * for dm-io.
  *
  * A region is inconsistent if the in-sync legs may differ there, for example after a crash. A
  * region is out of sync on a leg if that leg has missed a write. To promote a leg is to change its

@@ -1,7 +1,6 @@
 /*
  * Mutants (injected bugs, see inject.ts) for the mirror's handling of severe faults: flushes that
- * fail on all legs, truncated legs, and legs that stop responding. Each entry gives the bug, a seed
- * with which the simulator detects the bug, and the patch that injects it.
+ * fail on all legs, truncated legs, and legs that stop responding.
  *
  * If a flush fails on every in-sync leg, the unflushed writes count as lost. The mirror must
  * rewrite those regions, persist a "lost" flag, and report a writeback error to each client.

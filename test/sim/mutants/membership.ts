@@ -1,7 +1,6 @@
 /*
- * Mutants (injected bugs, see inject.ts) for adding, re-adding, replacing and removing legs. Each
- * entry gives the bug, a seed with which the simulator detects the bug, and the patch that injects
- * it. In the scenario, a simulated operator changes the legs while clients do I/O.
+ * Mutants (injected bugs, see inject.ts) for adding, re-adding, replacing and removing legs. In the
+ * scenario, a simulated operator changes the legs while clients do I/O.
  */
 
 import { LegTransitions } from '../../../core/mirror/legs/transitions.ts';

@@ -1,7 +1,6 @@
 // Mutants (injected bugs, see inject.ts) for native metadata, which is stored on the legs: the
 // superblocks, the write-intent and out-of-sync bitmaps, assembly, and the cleaner that clears
-// dirty bits in the background. Each entry gives the bug, a seed with which the simulator detects
-// the bug, and the patch that injects it.
+// dirty bits in the background.
 //
 // Assembly is the decision at startup, based on the superblocks, which legs are in sync. An update
 // is one write of the leg states to the superblocks, and its generation is its sequence number. An

@@ -1,6 +1,5 @@
 // Mutants (injected bugs, see inject.ts) for remote legs (core/remote), in the handling of lost
-// connections, late replies and restarted NBD servers. Each entry gives the bug, a seed with which
-// the simulator detects the bug, and the patch that injects it.
+// connections, late replies and restarted NBD servers.
 //
 // A link is one connection to the server. To fence a lost link is to wait until the server can no
 // longer execute the link's requests. Content fingerprints are samples of the leg's data, which are

@@ -1,6 +1,5 @@
 /*
- * Mutants (injected bugs, see inject.ts) for resync and scrub. Each entry gives the bug, a seed
- * with which the simulator detects the bug, and the patch that injects it.
+ * Mutants (injected bugs, see inject.ts) for resync and scrub.
  *
  * A region is inconsistent if the in-sync legs may differ there, for example after a crash. A
  * comparing resync repairs such a region by reading all legs and writing only the blocks that

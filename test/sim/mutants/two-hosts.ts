@@ -1,6 +1,5 @@
 // Mutants (injected bugs, see inject.ts) for the two mechanisms that prevent a split brain between
-// two hosts. Each entry gives the bug, a seed with which the simulator detects the bug, and the
-// patch that injects it.
+// two hosts.
 //
 // A writer is one activation of the mirror on one host, and its epoch is a number that increases
 // each time a host takes over the mirror. The peer is the other host. The mechanisms are:

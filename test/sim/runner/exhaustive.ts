@@ -6,8 +6,7 @@
  * case adds the crash point `crashAt`, which is the number of events before the crash.
  * scenarios/small-case.ts runs a single case and applies the checkers.
  *
- * An event is one callback of the simulated clock, such as an I/O completion. I/O
- * counts say how many requests of each type each leg has executed.
+ * I/O counts say how many requests of each type each leg has executed.
  */
 
 import { ERRNO } from '../../../core/base/errno.ts';

@@ -3,8 +3,7 @@
 // bit must be on every leg that a restart would consider in sync. The simulation's checkers verify
 // the rule.
 //
-// The seed selects the timing, which is measured in events. An event is one callback of the
-// simulated clock, such as an I/O completion.
+// The seed selects the timing, which is measured in events.
 import { failLeg } from '../../../core/mirror/legs/membership.ts';
 import { locateSuperblocks } from '../../../core/mirror/format/layout.ts';
 import { at } from '../util/at.ts';

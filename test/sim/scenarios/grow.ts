@@ -1,8 +1,6 @@
 // A simulator scenario that grows a two-leg mirror under load and interrupts it with a kill or a
 // power cut after each possible number of events. The mirror then restarts with both legs, or first
 // with one leg and later with both. The simulation's checkers verify every read.
-//
-// An "event" is one callback of the simulated clock, such as an I/O completion.
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { MergedBitmap, REGION_STATE } from '../../../core/mirror/format/bitmap-format.ts';
 import { locateBitmap } from '../../../core/mirror/format/layout.ts';

@@ -5,8 +5,7 @@
 // decides. Reads are not checked, because the reference model cannot represent two histories.
 //
 // "Assembly" is the startup step that reads the legs' superblocks and either selects the in-sync
-// legs or refuses to start. An "event" is one callback of the simulated clock, such as an I/O
-// completion. An "incarnation" is one run of the daemon.
+// legs or refuses to start. An "incarnation" is one run of the daemon.
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { checkSplitBrain, type Partition } from '../checkers/i11-split-brain.ts';
 import { Prng } from '../../support/util/prng.ts';

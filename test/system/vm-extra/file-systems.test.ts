@@ -1,9 +1,5 @@
 // Tests an ext4 filesystem that stays in use while a leg fails and returns, in a user-mode-linux
 // guest.
-//
-// The guest's script stops at the first failed command. `attach` attaches the mirror `data` as
-// /dev/nbd0, `fails COMMAND` requires a failure, `refused CODE COMMAND` requires that exit code (10
-// means degraded), and `legs_equal` compares the legs' data.
 import { Guest } from '../vm/support/guest.ts';
 
 let guest: Guest;

@@ -1,9 +1,7 @@
 // Tests the scripts of `npm run install:system` and `npm run uninstall:system` in a user-mode-linux
 // guest, after purging the Debian package. They run on a Node.js outside the PATH of systemd.
 //
-// The guest's script stops at the first failed command. `fails COMMAND` requires a failure,
-// `refused CODE COMMAND` requires that exit code, and `legs_equal` compares the first /root/size
-// bytes of the legs /dev/ubdb and /dev/ubdc. The console must show no stack trace.
+// The console must show no stack trace.
 import { Guest } from '../vm/support/guest.ts';
 
 let guest: Guest;

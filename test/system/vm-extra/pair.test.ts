@@ -1,8 +1,6 @@
 // Tests volumes under a mounted filesystem, in a user-mode-linux guest. A second daemon in the guest
 // stands in for the other host. test/system/cluster cannot cover a mounted filesystem because it has no
 // nbd driver.
-//
-// `refused CODE COMMAND` requires that exit code, and `fails COMMAND` requires any failure.
 import { findDocumented } from '../qemu/documented.ts';
 import { Guest } from '../vm/support/guest.ts';
 

@@ -1,8 +1,5 @@
 // Tests that I/O on a mirror attached as /dev/nbd0 pauses instead of failing while the daemon is
 // down. fio writes and verifies a file on ext4 in a user-mode-linux guest.
-//
-// The guest's script stops at the first failed command. `attach` runs `dmio attach data`, `fails
-// COMMAND` requires a failure, and `legs_equal` compares the legs' data.
 import { Guest } from '../vm/support/guest.ts';
 import { LOAD_SCRIPT } from '../vm/support/load.ts';
 

@@ -1,10 +1,6 @@
 // Tests `dmio attach`, which connects a dmiod device to a /dev/nbdN, and `dmio detach` against the
 // kernel's nbd driver in a user-mode-linux guest. /dev/ubdb and /dev/ubdc are the guest's spare
 // disks.
-//
-// `guest.boot` runs a shell script that stops at the first failed command. In the scripts, `fails
-// COMMAND` requires the command to fail, `refused CODE COMMAND` requires that exit code, and
-// `legs_equal` compares the first /root/size bytes of both disks.
 import { Guest } from './support/guest.ts';
 
 const MIB = 2 ** 20;

@@ -1,10 +1,6 @@
 // Tests boot and shutdown in a user-mode-linux guest: a mirror is attached and mounted at
 // boot, and a shutdown leaves both the filesystem and the mirror clean. The legs are the guest's
 // disks /dev/ubdb and /dev/ubdc.
-//
-// `guest.boot` runs a shell script that stops at the first failed command, and `orderly` selects a
-// normal shutdown afterwards. In the scripts, `attach` attaches the mirror `data`, `fails COMMAND`
-// requires the command to fail, and `legs_equal` compares the data on both legs.
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 

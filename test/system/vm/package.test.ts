@@ -3,10 +3,6 @@
 //
 // The script ends by failing a leg, and checks that the installed daemon reports the failure in its
 // events, to the journal (with the MESSAGE_ID of `leg-failed`) and in the unit's status text.
-//
-// The script stops at the first failed command. `fails COMMAND` requires a failure,
-// `refused CODE COMMAND` requires that exit code, and `legs_equal` compares the first /root/size
-// bytes of the legs.
 import { execFileSync } from 'node:child_process';
 
 import { VERSION } from '../../../core/control/version.ts';

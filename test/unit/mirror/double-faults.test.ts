@@ -2,10 +2,9 @@
 // is resyncing. The legs are in-memory devices, and the tests drive the event loop and the clock.
 // An errno of -1 means that a request is still pending.
 //
-// A region is the range of the mirror that one bitmap entry covers. A bitmap resync copies only the
-// regions that a leg has missed. A stalled device holds back its bios until `release`. In the
-// kernel status line, "15/16" counts the regions in sync, "AD" means that leg 0 is alive and leg 1
-// had a write error, and "core" is the in-memory dirty log.
+// A bitmap resync copies only the regions that a leg has missed. A stalled device holds back its
+// bios until `release`. In the kernel status line, "15/16" counts the regions in sync, "AD" means
+// that leg 0 is alive and leg 1 had a write error, and "core" is the in-memory dirty log.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 import { reAddLeg } from '../../../core/mirror/legs/membership.ts';

@@ -6,10 +6,10 @@
 // between the legs, so the tests read twice to reach both. A read error marks the region as out of
 // sync on that leg until the resync repairs it, so the tests often pause the resync.
 //
-// A region is the range of the mirror that one bitmap entry covers. `write` and `flush` return the
-// errno, and -1 means that a request is still pending. `addBadSectors` makes sectors unreadable
-// until they are overwritten, `failWrites` fails the given number of writes to one sector, and
-// `interceptNext` holds back a bio and returns a function that completes it.
+// `write` and `flush` return the errno, and -1 means that a request is still pending.
+// `addBadSectors` makes sectors unreadable until they are overwritten, `failWrites` fails the given
+// number of writes to one sector, and `interceptNext` holds back a bio and returns a function that
+// completes it.
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import {
   addLeg,

@@ -4,8 +4,7 @@
 // byte starts as 7. `read` returns the first byte of a sector or a negated errno. Reads alternate
 // between the legs, so the tests read twice to reach both.
 //
-// A region is the range of the mirror that one bitmap entry covers. `addBadSectors` makes sectors
-// unreadable until they are overwritten.
+// `addBadSectors` makes sectors unreadable until they are overwritten.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import type { MemoryDevice } from '../../support/fakes/memory-device.ts';

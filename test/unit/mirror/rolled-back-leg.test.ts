@@ -3,8 +3,7 @@
 // have. Assembling all legs must either bring every write to every leg or report a split brain. The
 // tests run the real mirror code on in-memory legs (`MirrorFixture`).
 //
-// A region is the range of the mirror that one bitmap entry covers. A region is marked as clean
-// some time after its last write. A stale leg is present but has missed writes.
+// A region is marked as clean some time after its last write.
 import { REQ_OP } from '../../../core/block/op.ts';
 import { STATES_PER_SECTOR } from '../../../core/mirror/format/layout.ts';
 import { DIRTY_STATE } from '../../../core/mirror/bitmap/dirty-state.ts';

@@ -1,7 +1,5 @@
 // Tests a repairing scrub while the write-intent bitmap cannot be written. MirrorFixture provides a
 // mirror on in-memory legs with a simulated clock.
-//
-// A region is the range of the mirror that one bitmap entry covers.
 import { REQ_OP } from '../../../core/block/op.ts';
 import { at } from '../../sim/util/at.ts';
 import { MirrorFixture, REGION_SECTORS } from './mirror-fixture.ts';

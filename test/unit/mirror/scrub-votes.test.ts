@@ -4,8 +4,7 @@
 // vote until a scrub has found or made the legs identical. `MirrorFixture` runs the mirror on
 // in-memory legs, and calling `start` without `stop` simulates a crash.
 //
-// A region is the range of the mirror that one bitmap entry covers. A clean region has no recent
-// writes, so it needs no resync after a crash.
+// A clean region has no recent writes, so it needs no resync after a crash.
 import { REQ_OP } from '../../../core/block/op.ts';
 import { ejectLegManually, reAddLeg } from '../../../core/mirror/legs/membership.ts';
 import type { ScrubRepair } from '../../../core/mirror/scrub/scrub-report.ts';

@@ -2,8 +2,7 @@
 // and saves: metadata writes per client write, and the data that a resync has to copy.
 // `MirrorFixture` runs a real mirror on in-memory legs and logs every bio in `submitted`.
 //
-// A region is the range of the mirror that one bitmap entry covers. `write` takes a region number
-// and returns the errno.
+// `write` takes a region number and returns the errno.
 import { Prng } from '../../support/util/prng.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { addLeg, ejectLegManually } from '../../../core/mirror/legs/membership.ts';
