@@ -3,6 +3,7 @@
 // nbd driver.
 import { findDocumented } from '../qemu/documented.ts';
 import { Guest } from '../vm/support/guest.ts';
+import { describeSteps } from '../vm/support/steps.ts';
 
 let guest: Guest;
 afterEach(() => guest.destroy());
@@ -38,43 +39,64 @@ END
     dmio create data --on $(uname -n)/disk other/disk --size 64M`;
 
 // The script calls the resource agent (systemd/pair/device) in place of Pacemaker.
-it('attaches the device, and keeps the filesystem intact when I/O is suspended beyond the nbd timeout', async () => {
-  guest = new Guest('pair');
-  const { code, console } = await guest.boot(`${CREATE_VOLUME}
-    cat > /run/ocf-shellfuncs <<'END'${SHELL_FUNCTIONS}
+describeSteps('the resource agent', () => new Guest('pair'), {
+  steps: [
+    {
+      name: 'has a volume on two daemons to manage',
+      script: CREATE_VOLUME,
+    },
+    {
+      name: 'attaches the device',
+      script: `
+          cat > /run/ocf-shellfuncs <<'END'${SHELL_FUNCTIONS}
 stonith_admin() { cat /run/fencings; }
 END
-    touch /run/fencings
-    agent() {
-      OCF_FUNCTIONS_DIR=/run OCF_RESKEY_name=data OCF_RESKEY_attach=/dev/nbd0 /usr/lib/ocf/resource.d/dmiod/device $1
-    }
-    dmio wait data --in-sync
-    other move data
-    agent start
-    agent monitor
-    mkfs.ext4 -q /dev/nbd0; mount /dev/nbd0 /mnt
-    systemctl kill --signal=KILL other
-    { cp -r /usr/lib/udev /mnt; sync; } &
-    until dmio --json status data | grep '"state":"suspended"'; do sleep 1; done
-    timeouts() { dmesg | grep -c 'nbd0.*timed out' || true; }
-    before=$(timeouts)
-    while [ $(timeouts) = $before ]; do sleep 1; done
-    agent monitor
-    kill -0 $!
-    echo "<fence_event action=\\"off\\" target=\\"other\\" status=\\"success\\" completed=\\"$(date -Iseconds)\\"/>" > /run/fencings
-    agent monitor
-    wait $!
-    umount /mnt; mount /dev/nbd0 /mnt
-    diff -r /usr/lib/udev /mnt/udev
-    refused 1 agent stop
-    umount /mnt
-    e2fsck -fn /dev/nbd0
-    dmesg > /run/dmesg; fails grep 'nbd0.*I/O error' /run/dmesg
-    agent stop
-    [ ! -e /sys/block/nbd0/pid ]
-    refused 7 agent monitor`);
-  expect(console).toMatch(/data continues on \S+ without other/);
-  expect(code).toBe(0);
+          touch /run/fencings
+          agent() {
+            OCF_FUNCTIONS_DIR=/run OCF_RESKEY_name=data OCF_RESKEY_attach=/dev/nbd0 /usr/lib/ocf/resource.d/dmiod/device $1
+          }
+          dmio wait data --in-sync
+          other move data
+          agent start
+          agent monitor
+          mkfs.ext4 -q /dev/nbd0; mount /dev/nbd0 /mnt`,
+    },
+    {
+      name: 'keeps I/O suspended beyond the nbd timeout while the peer is dead but not fenced',
+      script: `
+          systemctl kill --signal=KILL other
+          { cp -r /usr/lib/udev /mnt; sync; } &
+          until dmio --json status data | grep '"state":"suspended"'; do sleep 1; done
+          timeouts() { dmesg | grep -c 'nbd0.*timed out' || true; }
+          before=$(timeouts)
+          while [ $(timeouts) = $before ]; do sleep 1; done
+          agent monitor
+          kill -0 $!`,
+    },
+    {
+      name: 'lets I/O continue once the peer is fenced',
+      script: `
+          echo "<fence_event action=\\"off\\" target=\\"other\\" status=\\"success\\" completed=\\"$(date -Iseconds)\\"/>" > /run/fencings
+          agent monitor
+          wait $!`,
+      check: (output) => {
+        expect(output).toMatch(/data continues on \S+ without other/);
+      },
+    },
+    {
+      name: 'refuses to stop while the filesystem is mounted, and leaves it intact',
+      script: `
+          umount /mnt; mount /dev/nbd0 /mnt
+          diff -r /usr/lib/udev /mnt/udev
+          refused 1 agent stop
+          umount /mnt
+          e2fsck -fn /dev/nbd0
+          dmesg > /run/dmesg; fails grep 'nbd0.*I/O error' /run/dmesg
+          agent stop
+          [ ! -e /sys/block/nbd0/pid ]
+          refused 7 agent monitor`,
+    },
+  ],
 });
 
 it('keeps a filesystem mounted while its mirror moves to another daemon and back', async () => {

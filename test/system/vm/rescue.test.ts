@@ -5,6 +5,7 @@ import { join } from 'node:path';
 import { sectionToScript } from '../../support/repository/console-blocks.ts';
 import { ROOT } from '../../support/root.ts';
 import { ALLOW_SMALL_XFS, Guest } from './support/guest.ts';
+import { describeSteps } from './support/steps.ts';
 
 const PAGE = readFileSync(join(ROOT, 'docs/setup/one-host.md'), 'utf8');
 const ROLL_BACK = sectionToScript(PAGE, 'Undo a large deletion').replace('SNAPSHOT', 'before');
@@ -36,53 +37,70 @@ const COPY_AND_FOLLOW_STATUS = `
 
 const CHECK = `list_files | diff /run/expected -; dmio status --check`;
 
-let guest: Guest;
-afterEach(() => guest.destroy());
-
-it('gets all files back after a copy from a snapshot has filled the store, on ext4 and XFS', async () => {
-  guest = new Guest('rescue', { legBytes: 64 * 2 ** 20 });
-  const { code } = await guest.boot(
-    `${ALLOW_SMALL_XFS}
-    list_files() { find /srv/data -type f -exec cksum {} + | sort; }
-    head -c 1M /dev/urandom > /run/photo
-    dmio create data --mirror /dev/ubdb /dev/ubdc
-    dmio attach data
-    mkdir /srv/data
-    echo '/dev/dmiod/data  /srv/data  auto  noauto  0  0' >> /etc/fstab
-    ${fillAndDelete('mkfs.ext4 -q')}
-    ${COPY_AND_FOLLOW_STATUS}
-    ${CHECK}
-
-    rm -r /srv/data/photos
-    ${ROLL_BACK}
-    ${CHECK}
-
-    umount /srv/data; dmio snapshot remove data@before
-    ${fillAndDelete('mkfs.xfs -qf')}
-    ${COPY_AND_FOLLOW_STATUS}
-    ${CHECK}`,
-  );
-  expect(code).toBe(0);
+describeSteps('a large deletion', () => new Guest('rescue', { legBytes: 64 * 2 ** 20 }), {
+  steps: [
+    {
+      name: 'removes most files of a full ext4 filesystem after a snapshot',
+      script: `
+          ${ALLOW_SMALL_XFS}
+          list_files() { find /srv/data -type f -exec cksum {} + | sort; }
+          head -c 1M /dev/urandom > /run/photo
+          dmio create data --mirror /dev/ubdb /dev/ubdc
+          dmio attach data
+          mkdir /srv/data
+          echo '/dev/dmiod/data  /srv/data  auto  noauto  0  0' >> /etc/fstab
+          ${fillAndDelete('mkfs.ext4 -q')}`,
+    },
+    {
+      name: 'is undone on ext4 after a copy from the snapshot has filled the store',
+      script: `
+          ${COPY_AND_FOLLOW_STATUS}
+          ${CHECK}`,
+    },
+    {
+      name: 'is undone by the documented rollback',
+      script: `
+          rm -r /srv/data/photos
+          ${ROLL_BACK}
+          ${CHECK}`,
+    },
+    {
+      name: 'is undone on XFS after a copy from the snapshot has filled the store',
+      script: `
+          umount /srv/data; dmio snapshot remove data@before
+          ${fillAndDelete('mkfs.xfs -qf')}
+          ${COPY_AND_FOLLOW_STATUS}
+          ${CHECK}`,
+    },
+  ],
 });
 
-it('reports a first backup that fails under cron or a timer, but not a mistyped one', async () => {
-  guest = new Guest('jobs', { legBytes: 64 * 2 ** 20 });
-  const { code } = await guest.boot(
-    `dmio create data --mirror /dev/ubdb /dev/ubdc
-    dmio wait data --in-sync
-    backup="$(command -v dmio) backup data /dev/null/data"
-    fails $backup
-    dmio status --check
-
-    # Debian's cron runs its jobs in its own service.
-    fails systemd-run --wait --unit cron $backup
-    fails dmio status --check
-    $backup --forget
-    dmio status --check
-
-    systemd-run --unit nightly --on-active 1 --timer-property AccuracySec=1 $backup
-    until systemctl -q is-failed nightly; do sleep 0.2; done
-    fails dmio status --check`,
-  );
-  expect(code).toBe(0);
+describeSteps('a first backup that fails', () => new Guest('jobs', { legBytes: 64 * 2 ** 20 }), {
+  steps: [
+    {
+      name: 'is not reported if it was mistyped in a shell',
+      script: `
+          dmio create data --mirror /dev/ubdb /dev/ubdc
+          dmio wait data --in-sync
+          backup="$(command -v dmio) backup data /dev/null/data"
+          fails $backup
+          dmio status --check`,
+    },
+    {
+      name: 'is reported under cron, until it is forgotten',
+      script: `
+          # Debian's cron runs its jobs in its own service.
+          fails systemd-run --wait --unit cron $backup
+          fails dmio status --check
+          $backup --forget
+          dmio status --check`,
+    },
+    {
+      name: 'is reported under a timer',
+      script: `
+          systemd-run --unit nightly --on-active 1 --timer-property AccuracySec=1 $backup
+          until systemctl -q is-failed nightly; do sleep 0.2; done
+          fails dmio status --check`,
+    },
+  ],
 });

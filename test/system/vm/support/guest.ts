@@ -50,7 +50,7 @@ interface GuestOptions {
   readonly kernel?: Kernel;
 }
 
-interface BootOptions {
+export interface BootOptions {
   /**
    * The guest's memory size in the syntax of the kernel's `mem=` parameter. The default is 768M.
    */
@@ -240,9 +240,13 @@ export class Guest {
   async boot(script: string, options: BootOptions = {}): Promise<BootResult> {
     const boot = this.start(script, options);
     await boot.waitForExit();
+    return { code: this.readExitCode(), console: boot.console };
+  }
+
+  /** Returns the exit code of the latest boot's script, or null if the guest has not recorded one. */
+  readExitCode(): number | null {
     const rc = join(this.shareDir, 'rc');
-    const code = existsSync(rc) ? Number(readFileSync(rc, 'utf8')) : null;
-    return { code, console: boot.console };
+    return existsSync(rc) ? Number(readFileSync(rc, 'utf8')) : null;
   }
 
   /**
