@@ -5,6 +5,9 @@
 // Importing this module registers Jest hooks. Each test runs with a new working directory, so a
 // relative path such as `a.img` means the same file to `dmio` and to the test. The daemon is
 // stopped after each test. Most helpers default to the mirror `data` that `create` builds.
+// `write` and `expectPattern` take a fill byte, an offset and a length, the last two in MiB. The first
+// argument of `expectRefused` is the exit code: 1 (failed), 2 (invalid usage), 3 (daemon unreachable),
+// 4 (not found) or 5 (busy, or data would be lost).
 //
 // The module also replaces stdout, stderr, `process.exitCode` and `process.exit`, in order to
 // capture the result of each command.
