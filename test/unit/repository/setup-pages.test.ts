@@ -25,8 +25,10 @@ const PAGES: readonly SetupPage[] = [
     tests: [],
     isScript: () => false,
     fileKinds: [],
-    // .ci/debian-checks and vm-extra/install.test.ts run their own copies of these steps.
     untested: [
+      'curl -fsSL https://deb.nodesource.com/setup_26.x | bash -',
+      'apt-get install nodejs',
+      // .ci/debian-checks and vm-extra/install.test.ts run their own copies of these steps.
       'npm run package:deb && apt-get install ./var/dmiod_*.deb',
       'npm run install:system && systemctl enable --now dmiod',
     ],
