@@ -38,7 +38,9 @@ describeSteps('the hardware test', () => new Guest('hardware-test', { legBytes: 
           'exec /usr/bin/dmio "$@"' > /usr/local/sbin/dmio
         chmod +x /usr/local/sbin/dmio
         refused 1 ${SCRIPT} /dev/ubdb /dev/ubdc > /dev/null
-        grep -qx 'FAILED in the step: Verifying load' dmiod-hardware-test-*.txt
+        # The scrub finds the damage, unless a read has already repaired it.
+        grep -qE '[1-9][0-9]* mismatch|a disk has had errors' dmiod-hardware-test-*.txt
+        grep -q '^FAILED in the step' dmiod-hardware-test-*.txt
         fails dmio status hardware-test`,
     },
   ],
