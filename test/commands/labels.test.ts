@@ -272,6 +272,21 @@ describe('a damaged label', () => {
   });
 });
 
+describe('a replacement disk that is too small', () => {
+  needs('loop devices');
+
+  it('gets a label after the commands that the refusal prints', async () => {
+    const [a, b, c] = [createDisk('a', 64), createDisk('b', 64), createDisk('c', 61)];
+    await start();
+    await ok(`create data --mirror ${a} ${b} --snapshot-space 16M`);
+    const { stderr } = await dmio(`leg replace data ${b} ${c}`);
+    const advice = /run:\s+dmio (.*)/.exec(stderr)?.[1] ?? stderr;
+    for (const step of advice.split(' && dmio ')) await ok(step);
+    await waitForSync();
+    expect(probe(c)).toBe('PTTYPE="PMBR"');
+  });
+});
+
 describe('an overwritten label', () => {
   needs('loop devices');
 

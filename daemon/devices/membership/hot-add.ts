@@ -202,7 +202,8 @@ export class LegHotAdder {
       await extendReturningLeg(this.context, path, spec, metadata);
     const block = currentLegs.getBlockDevice(path);
     assert(block !== undefined, 'the new leg is not open');
-    const device = { name: block.name, sectors: block.sectors, limits: block.limits };
+    const { name, sectors, limits } = block;
+    const device = { name, sectors, limits, isDisk: currentLegs.isDisk(path) };
     const replaces = typeof mode === 'object' ? mode.replaces : null;
     const isNewDevice = leg === null || validated.isReplacement === true;
     const command = isNewDevice ? formatCommand(this.context.name, request, leg ?? replaces) : null;

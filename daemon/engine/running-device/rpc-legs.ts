@@ -276,7 +276,7 @@ export const LEG_CALLS = {
   'check-leg': defineCall<
     {
       leg: string | null;
-      device: Pick<BlockDevice, 'name' | 'sectors' | 'limits'>;
+      device: Pick<BlockDevice, 'name' | 'sectors' | 'limits'> & { readonly isDisk: boolean };
       replaces: string | null;
       /** The command that adds a new device. Null for a returning leg, which may lack room for checksums. */
       command: string | null;

@@ -7,6 +7,7 @@ import {
   canHoldMirror,
   computeDataSectors,
   computeMinLegSectors,
+  LABEL_SECTORS,
 } from '../../../core/mirror/format/layout.ts';
 import type { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { isSnapshot } from '../../../core/snapshot/checkpoints.ts';
@@ -22,7 +23,7 @@ const MIB_SECTORS = sectorsFloor(2 ** 20);
 export function checkNewLegSize(
   mirror: MirrorDevice,
   top: TopDevice,
-  { name, sectors }: Pick<BlockDevice, 'name' | 'sectors'>,
+  { name, sectors, isDisk }: Pick<BlockDevice, 'name' | 'sectors'> & { readonly isDisk: boolean },
   command: string,
 ): void {
   const { regionSectors } = mirror;
@@ -33,7 +34,10 @@ export function checkNewLegSize(
   if (mirror.checksums === null && fitsWithoutChecksums(mirror.sectors)) return;
 
   const neededBytes = sectorsToBytes(computeMinLegSectors(mirror.sectors, regionSectors));
-  const steps = mirror.sectors > top.sectors ? planSmallerStore(top, capacity) : [];
+  // A disk gets a label only if the mirror leaves room for one, so the store makes way for that too.
+  const labeledCapacity = computeDataSectors(sectors - LABEL_SECTORS, regionSectors);
+  const storeEnd = isDisk && labeledCapacity >= top.sectors ? labeledCapacity : capacity;
+  const steps = mirror.sectors > top.sectors ? planSmallerStore(top, storeEnd) : [];
   if (capacity < top.sectors && mirror.checksums !== null)
     steps.push({
       effect: 'turn off the checksums',
