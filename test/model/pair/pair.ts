@@ -301,7 +301,8 @@ export class Pair {
   /** Runs the first printed command while all hosts are up. It must work, unless its cause has ended. */
   private async followAdvice(host: MoveHost, isEager: boolean): Promise<void> {
     // An interrupted resize and a failed scheduled snapshot never end without a command.
-    const isRequired = (line: string): boolean => /^dmio (resize|acknowledge) data$/.test(line);
+    const isRequired = (line: string): boolean =>
+      /^dmio (resize data$|snapshot create )/.test(line);
     const command = (await this.listAdvice(host)).find((line) => isEager || isRequired(line));
     if (command === undefined) return;
     const oldSize = command === 'dmio resize data' ? (await host.status()).sizeBytes : undefined;
