@@ -14,6 +14,7 @@ import {
   expectPattern,
   expectRefused,
   exportUri,
+  followRefusal,
   ok,
   overwrite,
   path,
@@ -279,10 +280,7 @@ describe('a replacement disk that is too small', () => {
     const [a, b, c] = [createDisk('a', 64), createDisk('b', 64), createDisk('c', 61)];
     await start();
     await ok(`create data --mirror ${a} ${b} --snapshot-space 16M`);
-    const { stderr } = await dmio(`leg replace data ${b} ${c}`);
-    const advice = /run:\s+dmio (.*)/.exec(stderr)?.[1] ?? stderr;
-    for (const step of advice.split(' && dmio ')) await ok(step);
-    await waitForSync();
+    await followRefusal(`leg replace data ${b} ${c}`);
     expect(probe(c)).toBe('PTTYPE="PMBR"');
   });
 });

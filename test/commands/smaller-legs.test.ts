@@ -6,9 +6,9 @@ import {
   MIB,
   createLinear,
   createSparseFile,
-  dmio,
   expectIo,
   expectRefused,
+  followRefusal,
   ok,
   path,
   readLegData,
@@ -30,16 +30,6 @@ afterEach(async () => {
 async function restart(): Promise<void> {
   await stop();
   await start(CONFIG);
-}
-
-/** Runs the commands that the refusal of `command` prints, and returns the refusal. */
-async function followRefusal(command: string): Promise<string> {
-  const { code, stderr } = await dmio(command);
-  expect(code).toBe(1);
-  const advice = /run:\s+dmio (.*)/.exec(stderr)?.[1] ?? stderr;
-  for (const step of advice.split(' && dmio ')) await ok(step.replaceAll("'", ''));
-  await waitForSync();
-  return stderr;
 }
 
 describe('a degraded mirror of 16 MiB with a store of 8 MiB', () => {

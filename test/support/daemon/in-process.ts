@@ -283,6 +283,16 @@ export async function expectRefused(
   expect(result).toMatchObject({ code, stdout: '' });
 }
 
+/** Runs the commands that the refusal of `command` prints, and returns the refusal. */
+export async function followRefusal(command: string): Promise<string> {
+  const { code, stderr } = await dmio(command);
+  expect(code).toBe(1);
+  const advice = /run:\s+dmio (.*)/.exec(stderr)?.[1] ?? stderr;
+  for (const step of advice.split(' && dmio ')) await ok(step.replaceAll("'", ''));
+  await waitForSync();
+  return stderr;
+}
+
 /** Removes a device by force, and expects the report that its final flush has not succeeded. */
 export async function removeUnflushed(name: string): Promise<void> {
   const { code, stderr } = await dmio(`remove ${name} --force`);
