@@ -126,7 +126,7 @@ export const EVENTS: Readonly<Record<string, HostEvent>> = {
       // The rename keeps the daemon from adding a file while rm is running.
       await host.run('mv /var/lib/dmiod /var/lib/gone; rm -r /var/lib/gone');
       await host.waitForCommit();
-      await host.run(`systemctl restart dmiod; refused 12 dmio status --check
+      await host.run(`systemctl restart dmiod; await_devices; refused 12 dmio status --check
         dmio status | grep -x ' *dmio assemble --scan'; dmio assemble --scan`);
     },
     excludes: ['full-root', 'read-only-root', 'frozen-root'],

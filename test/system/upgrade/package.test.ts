@@ -73,7 +73,7 @@ describeSteps('the Debian package', () => new Guest('upgrade', { legBytes: 256 *
       script: `
           dmio detach data --persistent; systemctl stop dmiod.socket dmiod
           md5sum /dev/ubd[bc] > /run/disks
-          dpkg -i /host/earlier.deb; systemctl start dmiod
+          dpkg -i /host/earlier.deb; systemctl start dmiod; await_devices
           refused 12 dmio status data --check; dmio status data > /run/status
           tr -s ' \\n' ' ' < /run/status | grep -o '/dev/ubd[bc] has the required features 0x00000040, which'
           fails dmio create new --mirror /dev/ubdb /dev/ubdc --force

@@ -25,7 +25,7 @@ const FAULTY_LEG_SCRIPT = `
   }
   set_auto_re_add() {
     printf 're-add-delay = 2\nauto-re-add = %s\n' $1 > /etc/dmiod/dmiod.toml
-    systemctl restart dmiod
+    systemctl restart dmiod; await_devices
   }
   dmsetup create leg --table "0 $size linear /dev/ubdc 0"`;
 
@@ -50,7 +50,7 @@ describeSteps('a mounted filesystem', () => new Guest('leg-lost'), {
           expect_state degraded
           refused 10 dmio status data --check
           diff -r /usr/lib/systemd /mnt/systemd
-          systemctl restart dmiod
+          systemctl restart dmiod; await_devices
           expect_state degraded`,
       check: (output) => {
         expect(output).toMatch(/leg 1 +failed/);

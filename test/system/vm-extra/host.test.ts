@@ -186,7 +186,7 @@ const SCENARIOS: Readonly<Record<string, Scenario>> = {
         udevadm settle --timeout=60
         coproc perl -e 'use Fcntl; sysopen(F, "/dev/ubdc", O_RDONLY | O_EXCL) or die $!; $| = 1; print "held\\n"; <STDIN>'
         holder=$COPROC_PID; read -ru \${COPROC[0]}
-        systemctl start dmiod
+        systemctl start dmiod; await_devices
         refused 10 dmio status vm --check; kill $holder; wait $holder || true
         dmio leg re-add vm /dev/ubdc || true; dmio wait vm --in-sync
         refused 10 dmio status alone --check
@@ -199,7 +199,7 @@ const SCENARIOS: Readonly<Record<string, Scenario>> = {
     afterReboot: {
       name: 'reports a leg that was modified while the host was off',
       script: `
-        refused 10 dmio status alone --check; has_event leg-modified
+        await_devices; refused 10 dmio status alone --check; has_event leg-modified
         until grep "leg $A was modified" <(journalctl -b -u dmiod-monitor -o cat); do sleep 1; done
         debugfs -R ls $A | grep stray
         dmio leg re-add alone $A; dmio wait alone --in-sync`,
@@ -357,7 +357,7 @@ describeSteps(
         name: 'all mirrors are in sync after a daemon restart',
         script: `
           systemctl stop dmiod.socket dmiod; udevadm settle --timeout=60; systemctl start dmiod
-          settle; in_sync`,
+          await_devices; settle; in_sync`,
       },
       ...listSteps('check', ' after a daemon restart'),
       ...listSteps('beforeReboot'),
@@ -370,7 +370,7 @@ describeSteps(
     steps: [
       { name: 'the initramfs hook installs working rules', script: INITRAMFS_SCRIPT },
       ...listSteps('afterReboot'),
-      { name: 'all mirrors are in sync after a reboot', script: 'settle; in_sync' },
+      { name: 'all mirrors are in sync after a reboot', script: 'await_devices; settle; in_sync' },
       ...listSteps('check', ' after a reboot'),
       {
         name: 'the reboot has needed no journal recovery, and had no ordering cycle',

@@ -114,7 +114,7 @@ describeSteps('the Debian package', () => new Guest('package'), {
       name: "reports a failed leg in the events, under its MESSAGE_ID in the journal, and in the unit's status",
       script: `
           journalctl MESSAGE_ID=6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a01 -o cat --no-pager | tee /run/ids; [ ! -s /run/ids ]
-          systemctl restart dmiod
+          systemctl restart dmiod; await_devices
           dmio leg fail again 1
           dmio --json events again | grep '"kind":"leg-failed"'
           journalctl MESSAGE_ID=6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a01 DMIOD_DEVICE=again -o cat --no-pager | grep failed

@@ -304,6 +304,7 @@ function listProductionPackages(): readonly string[] {
  *
  * - `fails COMMAND` requires the command to fail. `! COMMAND` would assert nothing under `set -e`.
  * - `refused CODE COMMAND` requires the command to exit with CODE.
+ * - `await_devices` waits until each device has started or failed. `systemctl start` waits only five seconds for that.
  * - `in_sync [NAME]` is `dmio status --check` that accepts warnings, such as `legs-grown`, but no slow leg.
  * - `attach [OPTION...]` attaches the device `data` as /dev/nbd0 and stores its size in /root/size.
  * - `is_labeled DISK` succeeds if the disk has a label.
@@ -327,6 +328,7 @@ legs_equal() {
   [ "$a" = "$b" ] || { echo "FAILED: the legs differ"; exit 1; }
 }
 attach() { dmio attach data /dev/nbd0 "$@"; blockdev --getsize64 /dev/nbd0 > /root/size; }
+await_devices() { while grep -q '"state":"starting"' <(dmio status --json); do sleep 0.2; done; }
 in_sync() { dmio status "$@" --check || { [ $? = 15 ] && dmio status "$@" --json | fails grep '"leg-slow"'; }; }
 fails() { if "$@"; then echo "FAILED: unexpected success: $*"; exit 1; fi; }
 trap 'echo "FAILED: line $LINENO: $BASH_COMMAND"; journalctl -u dmiod --no-pager -o cat 2>/dev/null | tail -40' ERR
