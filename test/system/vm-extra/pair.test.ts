@@ -5,9 +5,6 @@ import { findDocumented } from '../qemu/documented.ts';
 import { Guest } from '../vm/support/guest.ts';
 import { describeSteps } from '../vm/support/steps.ts';
 
-let guest: Guest;
-afterEach(() => guest.destroy());
-
 /**
  * A stand-in for the parts of ocf-shellfuncs that the agent uses. Debian's resource-agents package
  * would pull Python and Perl into the guest.
@@ -99,9 +96,13 @@ END
   ],
 });
 
-it('keeps a filesystem mounted while its mirror moves to another daemon and back', async () => {
-  guest = new Guest('pair-move');
-  const { code, console } = await guest.boot(`${CREATE_VOLUME}
+describe('a host of a volume', () => {
+  let guest: Guest;
+  afterEach(() => guest.destroy());
+
+  it('keeps a filesystem mounted while its mirror moves to another daemon and back', async () => {
+    guest = new Guest('pair-move');
+    const { code, console } = await guest.boot(`${CREATE_VOLUME}
     dmio attach data /dev/nbd0
     mkfs.ext4 -q /dev/nbd0; mount /dev/nbd0 /mnt
     until [ -e /run/stop ]; do rm -rf /mnt/udev; cp -r /usr/lib/udev /mnt; sync; done &
@@ -114,13 +115,13 @@ it('keeps a filesystem mounted while its mirror moves to another daemon and back
     umount /mnt
     dmesg > /run/dmesg; fails grep 'nbd0.*I/O error' /run/dmesg
     dmio detach data; other remove data; dmio remove data`);
-  expect(console).toContain('data: now served by');
-  expect(code).toBe(0);
-});
+    expect(console).toContain('data: now served by');
+    expect(code).toBe(0);
+  });
 
-it('fails the I/O of a mounted filesystem whose volume was taken over while its daemon was down', async () => {
-  guest = new Guest('pair-taken-over');
-  const { code, console } = await guest.boot(`${CREATE_VOLUME}
+  it('fails the I/O of a mounted filesystem whose volume was taken over while its daemon was down', async () => {
+    guest = new Guest('pair-taken-over');
+    const { code, console } = await guest.boot(`${CREATE_VOLUME}
     dmio wait data --in-sync
     dmio attach data /dev/nbd0
     mkfs.ext4 -q /dev/nbd0; mount /dev/nbd0 /mnt
@@ -134,16 +135,16 @@ it('fails the I/O of a mounted filesystem whose volume was taken over while its 
     fails dd if=/dev/zero of=/mnt/file count=1 conv=fsync
     umount /mnt
     dmio status data`);
-  expect(console).toContain('I/O on the attached device has failed');
-  expect(code).toBe(0);
-});
+    expect(console).toContain('I/O on the attached device has failed');
+    expect(code).toBe(0);
+  });
 
-// The other host outlives the guest's shutdown. network.service cuts the link, and then acts as the
-// other host's guest. A device that is attached at boot makes dmiod stop after that.
-it('leaves its peer before the network stops, although a device is attached at boot', async () => {
-  guest = new Guest('pair-shutdown');
-  const { code, console } = await guest.boot(
-    `other() { dmio --control /run/other/control.sock "$@"; }
+  // The other host outlives the guest's shutdown. network.service cuts the link, and then acts as the
+  // other host's guest. A device that is attached at boot makes dmiod stop after that.
+  it('leaves its peer before the network stops, although a device is attached at boot', async () => {
+    guest = new Guest('pair-shutdown');
+    const { code, console } = await guest.boot(
+      `other() { dmio --control /run/other/control.sock "$@"; }
     if [ ! -e /host/rebooted ]; then
       (umask 077; echo ${'5a'.repeat(32)} > /etc/dmiod/peers.key)
       cat > /etc/dmiod/dmiod.toml <<END
@@ -184,21 +185,21 @@ END
     other create theirs --on other $(uname -n) --size 32M
     dmio create ours --on $(uname -n) other --size 32M
     dmio attach ours; mkfs.ext4 -q /dev/dmiod/ours; mount /dev/dmiod/ours /mnt; cp /usr/bin/perl /mnt`,
-    { orderly: true },
-  );
-  expect(console).toMatch(/^PEER WROTE\s[^]*^VOLUME UNMOUNTED/m);
-  expect(console).not.toMatch(/I\/O error|ordering cycle/);
-  expect(code).toBe(0);
-});
+      { orderly: true },
+    );
+    expect(console).toMatch(/^PEER WROTE\s[^]*^VOLUME UNMOUNTED/m);
+    expect(console).not.toMatch(/I\/O error|ordering cycle/);
+    expect(code).toBe(0);
+  });
 
-it("gives libvirt's user only its volume after the documented setup", async () => {
-  const page = ['setup/two-hosts.md'];
-  const listCommands = (heading: string): string =>
-    [...findDocumented(new RegExp(`# ${heading}\n[^]*?\n#`), page).matchAll(/^both\$ +(.*)/gm)]
-      .map(([, command]) => command)
-      .join('\n');
-  guest = new Guest('pair-permissions');
-  const { code } = await guest.boot(`
+  it("gives libvirt's user only its volume after the documented setup", async () => {
+    const page = ['setup/two-hosts.md'];
+    const listCommands = (heading: string): string =>
+      [...findDocumented(new RegExp(`# ${heading}\n[^]*?\n#`), page).matchAll(/^both\$ +(.*)/gm)]
+        .map(([, command]) => command)
+        .join('\n');
+    guest = new Guest('pair-permissions');
+    const { code } = await guest.boot(`
     other() { dmio --control /run/other/control.sock "$@"; }
     as_qemu() { setpriv --reuid libvirt-qemu --regid libvirt-qemu --init-groups "$@"; }
     uri() { echo "nbd+unix:///$1?socket=/run/dmiod/nbd.sock"; }
@@ -229,5 +230,6 @@ END
       [ -e $path ]
       fails as_qemu test -r $path -o -w $path
     done`);
-  expect(code).toBe(0);
+    expect(code).toBe(0);
+  });
 });
