@@ -2,6 +2,7 @@
 // Start Jest with `npm test` (scripts/test.js), which sets the flags that ES modules need and selects the suite.
 import { subscribe } from 'node:diagnostics_channel';
 
+import { IS_LONG_RUN } from './dist/test/support/long-run.js';
 import {
   hasSetup,
   ON_BOTH_ENGINES,
@@ -83,8 +84,8 @@ export default {
   // The cost of fork() grows with the parent's memory: with 300 MB per worker, `npm test` took a quarter longer.
   workerIdleMemoryLimit: '100MB',
   testSequencer: '<rootDir>/dist/test/support/util/longest-first-sequencer.js',
-  // This only catches hangs. It is generous because the machine may be busy.
-  testTimeout: SYSTEM_SUITES.includes(suite) ? 2_700_000 : 240_000,
+  // This only catches hangs. It is generous because the machine may be busy, and a long form does several times the work.
+  testTimeout: SYSTEM_SUITES.includes(suite) ? 2_700_000 : 240_000 * (IS_LONG_RUN ? 5 : 1),
   // Without this, Jest exits before it creates the reporters. The closing-line reporter fails a run without tests.
   passWithNoTests: true,
   reporters: ['default', '<rootDir>/dist/test/support/closing-line-reporter.js'],
