@@ -146,7 +146,8 @@ it.each([
   guest = new Guest(name, { legBytes: 2 ** 28, disks: 5 });
   const { code, console } = await guest.boot(buildExhaustionScript(prepare), {
     memory: '512M',
-    timeoutMs: 600_000,
+    // On a busy machine, a round takes more than a minute even on md.
+    timeoutMs: (3 + ROUNDS) * 120_000,
   });
   const listSeconds = (device: string): number[] =>
     [...console.matchAll(new RegExp(`ROUND ${device} (\\d+)`, 'g'))].map(([, text]) =>
