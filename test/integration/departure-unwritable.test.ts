@@ -77,8 +77,11 @@ it('returns the right to write of its former clients after a grant that it could
   repair();
   await a.start();
   await pollUntil(async () => (await a.status()).role === 'forward');
-  expect((await b.status()).expectedClients).toBeUndefined();
-  await (await b.startWriter(new WriteOracle(2 ** 20))).stop();
+  // The new forwarder returns the right in its first contacts with the serving host.
+  await pollUntil(async () => (await b.status()).expectedClients === undefined);
+  const oracle = new WriteOracle(2 ** 20);
+  await (await b.startWriter(oracle)).stop();
+  expect(oracle.findViolations(await a.read())).toEqual([]);
 });
 
 describe('a frozen state directory', () => {

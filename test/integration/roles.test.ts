@@ -150,18 +150,20 @@ it('knows the writers of a host that has not reconnected since a move', async ()
   await guest.kill();
 });
 
-it('keeps the options in a failover, and lets the former server forward once its writer has gone', async () => {
+it('keeps the options in a failover, and revokes the writer of the former server', async () => {
   const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, `${EXCLUSIVE} --max-read-errors 7`);
   const staleGuest = await QemuIo.open(a.socket, 'data');
   a.daemon?.signal('SIGSTOP');
   await b.ok('failover a');
   a.daemon?.signal('SIGCONT');
   expect((await b.status()).options).toMatchObject({ exclusive: true, maxReadErrors: 7 });
-  await pollUntil(async () => (await a.status()).state === 'failed');
-  expect((await a.status()).conditions[0]?.command).toBe('dmio clients data');
+  await pollUntil(async () => (await listCodes(a)).includes('writers-revoked'));
+  const { role, conditions } = await a.status();
+  expect(role).toBe('forward');
+  expect(conditions.map(({ command }) => command)).toContain('dmio clients data');
   expect(await staleGuest.run('write -P 9 0 4k')).not.toContain('wrote');
   await staleGuest.kill();
-  await pollUntil(async () => (await a.status().catch(() => null))?.role === 'forward');
+  await pollUntil(async () => !(await listCodes(a)).includes('writers-revoked'));
   expect((await a.read())[0]).toBe(0);
 });
 
