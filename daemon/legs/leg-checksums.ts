@@ -118,7 +118,7 @@ export class LegChecksums {
     let matched = 0;
     let unknown = 0;
     const differing: number[] = [];
-    // No content is correct in a bad block without a checksum, such as one with a conflict.
+    // No content is correct in a bad block without a checksum.
     const undecidable: number[] = [];
     const units = this.iterateUnits(onProgress, (first, end) => this.mayHoldData(first, end));
     for await (const { first, checksums } of units) {

@@ -11,7 +11,7 @@ import type { BioVec } from '../../block/bio.ts';
 export const CHECKSUM_BLOCK_BYTES = NH_BYTES;
 export const CHECKSUM_BLOCK_SECTORS = sectorsFloor(CHECKSUM_BLOCK_BYTES);
 
-/** Reserved checksum values. The hash of a block that is not all zeros never produces them. */
+/** Special checksum values. The hash of a block that is not all zeros never produces the first two. */
 export const CHECKSUM = {
   /** The checksum is not known, so the block cannot be verified. */
   UNKNOWN: 0,
@@ -20,6 +20,11 @@ export const CHECKSUM = {
    * needs no hashing.
    */
   ZEROS: 1,
+  /**
+   * The legs hold conflicting versions of the block (cross-check.ts). One block in 2^32 has this hash, so
+   * the value marks a conflict only for data that does not match it.
+   */
+  CONFLICT: 3,
 } as const;
 
 export const CHECKSUMS_NOT_LOADED = -1;

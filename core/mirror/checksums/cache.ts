@@ -44,7 +44,7 @@ interface CachedUnit {
 }
 
 /** How far the cross-check of a block has come. A block that it has decided is in the table instead. */
-const MARK = { NONE: 0, DOUBTED: 1, NO_MATCH: 2, CONFLICT: 3 } as const;
+const MARK = { NONE: 0, DOUBTED: 1, NO_MATCH: 2 } as const;
 
 type StartCrossCheck = (first: number, last: number, done: () => void) => void;
 
@@ -151,12 +151,11 @@ export class ChecksumCache {
 
   /**
    * Returns true if `expected` is the block's checksum in the table or, if the table has no entry,
-   * on at least one leg. Nothing matches a block with a conflict.
+   * on at least one leg.
    */
   matches(block: number, expected: number): boolean {
     const checksum = this.table.get(block);
     if (checksum !== null) return checksum === expected;
-    if (this.getMark(block) === MARK.CONFLICT) return false;
     for (const checksums of this.getVersions(block)) {
       if (checksums[block % CHECKSUMS_PER_UNIT] === expected) return true;
     }
@@ -173,10 +172,10 @@ export class ChecksumCache {
     return [...new Set(this.getVersions(block).map((checksums) => getItem(checksums, index)))];
   }
 
-  /** Returns true if no data can pass verification, because of a conflict or a bad block without a checksum. */
+  /** Returns true if a mismatch proves no corruption, because of a conflict or a bad block without a checksum. */
   isUndecidable(block: number): boolean {
-    if (this.getMark(block) === MARK.CONFLICT && this.table.get(block) === null) return true;
-    return this.isBad(block) && this.getRecorded(block) === CHECKSUM.UNKNOWN;
+    const recorded = this.getRecorded(block);
+    return recorded === CHECKSUM.CONFLICT || (recorded === CHECKSUM.UNKNOWN && this.isBad(block));
   }
 
   /** Returns true if the block has no checksum, although any written data there would have one. */
@@ -223,9 +222,9 @@ export class ChecksumCache {
     return false;
   }
 
-  /** Records that a cross-check has found no correct checksum for the block. */
-  onUndecided(block: number, isConflict: boolean): void {
-    this.setMark(block, isConflict ? MARK.CONFLICT : MARK.NO_MATCH);
+  /** Records that a cross-check has found no data that matches any checksum of the block. */
+  onNoMatch(block: number): void {
+    this.setMark(block, MARK.NO_MATCH);
   }
 
   private getMark(block: number): number {
@@ -362,17 +361,9 @@ export class ChecksumCache {
     this.dropLoad(unit);
   }
 
-  /** Drops all units and marks. Called when the mirror starts or stops using the checksums on some leg. */
+  /** Drops all units and marks, after a failed sync or when the mirror starts or stops using the checksums on some leg. */
   evictAll(): void {
     this.marks.clear();
-    this.evictUnits();
-  }
-
-  /**
-   * Drops all units after a failed sync. The marks stay, because that sync may be the superblock update with
-   * which a cross-check lists a conflict. The load would otherwise repeat both for as long as updates fail.
-   */
-  evictUnits(): void {
     this.units.clear();
     this.prefetcher.evictAll();
     for (const unit of this.loads.keys()) this.dropLoad(unit);

@@ -329,6 +329,7 @@ export class Checksums {
     if (this.cache.isBad(block)) return true;
     if (firstSector + CHECKSUM_BLOCK_SECTORS > mirror.sectors) return false;
     if (!mirror.badBlocks.add(sector, mirror.legs.length)) return false;
+    if (this.cache.getRecorded(block) === CHECKSUM.CONFLICT) mirror.badBlocks.noteConflict(sector);
     for (const leg of mirror.legs) leg.forgetCorruptBlock(firstSector);
     // An outdated checksum could match the outdated data of a leg on which the block is skipped.
     if (this.coverage.suspect.test(mirror.sectorToRegion(sector))) {

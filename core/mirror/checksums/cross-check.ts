@@ -16,8 +16,9 @@
  *
  * The winning checksum goes to all legs, after which the other data is ordinary corruption.
  *
- * A block with a conflict is listed as bad, and then loses its checksum on all legs. Otherwise A would
- * win as soon as B is absent for a moment. Both versions stay on their legs until the operator chooses.
+ * A block with a conflict gets CHECKSUM.CONFLICT on all legs, which neither version matches. Otherwise A would
+ * win as soon as B is absent for a moment. The block is also listed as bad, but its protection does not depend
+ * on that list, which can be full or unwritable. Both versions stay on their legs until the operator chooses.
  */
 
 import { ERRNO } from '../../base/errno.ts';
@@ -72,15 +73,13 @@ export class CrossCheck {
       return;
     }
     if (copies.isOutdated) return;
-    const conflicts: number[] = [];
     for (let block = first; block < first + blocks; block += 1) {
       if (!cache.needsCrossCheck(block)) continue;
       const verdict = this.decide(block, groupByChecksum(copies, block), copies.allSucceeded);
-      if (typeof verdict === 'number') table.put(block, verdict);
-      else cache.onUndecided(block, verdict === 'conflict');
-      if (verdict === 'conflict') conflicts.push(block);
+      if (verdict === 'conflict') this.recordConflict(block);
+      else if (verdict === 'no-match') cache.onNoMatch(block);
+      else table.put(block, verdict);
     }
-    if (conflicts.length > 0) yield* this.recordConflicts(conflicts);
     this.onChanged();
   }
 
@@ -100,7 +99,9 @@ export class CrossCheck {
   private decide(block: number, versions: Versions, areAllReadable: boolean): Verdict {
     const { cache, mirror } = this.state;
     const stored = cache.listStored(block);
-    // The checksum of a conflict was erased, but a crash or the faulty disk has kept one copy.
+    // The checksums of a conflict were replaced, but a crash or the faulty disk has kept an old one.
+    const areAgreed = areAllReadable && versions.size === 1;
+    if (stored.includes(CHECKSUM.CONFLICT) && !areAgreed) return 'conflict';
     if (cache.isBad(block) && stored.includes(CHECKSUM.UNKNOWN)) return 'conflict';
     if (this.isUnwritten(block, versions)) return CHECKSUM.ZEROS;
     const known = stored.filter((checksum) => checksum !== CHECKSUM.UNKNOWN);
@@ -131,24 +132,13 @@ export class CrossCheck {
     );
   }
 
-  /** A conflict that does not fit into the bad block list keeps its checksums, and is found again. */
-  private *recordConflicts(blocks: readonly number[]): Task {
+  private recordConflict(block: number): void {
     const { mirror, cache, table } = this.state;
-    const { badBlocks, updateQueue } = mirror;
-    for (const block of blocks) {
-      const sector = block * CHECKSUM_BLOCK_SECTORS;
-      if (!cache.isBad(block)) this.report(sector);
-      badBlocks.add(sector, mirror.legs.length);
-      badBlocks.noteConflict(sector);
-    }
-    // The list must be durable first, because an unlisted block without a checksum is not verified.
-    if (updateQueue.blocksFlushes) {
-      const errno = yield* awaitCallbackNow<number>((onCommitted) =>
-        updateQueue.wait({ requiredVersion: 0, onCommitted }),
-      );
-      if (errno !== ERRNO.OK) return;
-    }
-    for (const block of blocks) if (cache.isBad(block)) table.put(block, CHECKSUM.UNKNOWN);
+    const sector = block * CHECKSUM_BLOCK_SECTORS;
+    table.put(block, CHECKSUM.CONFLICT);
+    if (!cache.isBad(block)) this.report(sector);
+    mirror.badBlocks.add(sector, mirror.legs.length);
+    mirror.badBlocks.noteConflict(sector);
   }
 
   private report(sector: number): void {

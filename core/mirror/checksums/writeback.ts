@@ -572,7 +572,7 @@ export class ChecksumWriteback {
       }
       units.clearAll();
     }
-    cache.evictUnits();
+    cache.evictAll();
     this.backfill.handleFailedSync();
     this.scheduleIfNeeded();
   }

@@ -226,7 +226,9 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
       return;
     }
     if (corruptCount > 0 && verifier?.isUndecidable(verifier.firstCorruptSector) === true) {
-      // No other leg would pass, and this leg may well be the correct one.
+      // No other leg would pass, and this leg may well be the correct one. A crash can have kept a
+      // conflict out of the list.
+      verifier.listAsBad(verifier.firstCorruptSector);
       this.error = ERRNO.EILSEQ;
       this.completeInline();
       return;

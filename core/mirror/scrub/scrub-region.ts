@@ -640,10 +640,10 @@ export class RegionScrubber
     for (const mismatch of this.mismatches.filter(({ repaired }) => !repaired)) {
       badBlocks.remove(position, mismatch.sector - position);
       position = mismatch.sector + mismatch.sectors;
-      if (mismatch.isConflict === true) badBlocks.noteConflict(mismatch.sector);
-      if (mismatch.noCorrectCopy !== true) continue;
+      if (mismatch.noCorrectCopy !== true && mismatch.isConflict !== true) continue;
       for (let bad = mismatch.sector; bad < position; bad += CHECKSUM_BLOCK_SECTORS)
         checksums.listAsBad(bad);
+      if (mismatch.isConflict === true) badBlocks.noteConflict(mismatch.sector);
     }
     badBlocks.remove(position, sector + sectors - position);
   }

@@ -46,8 +46,8 @@ export function matchChecksums(
     const isBad = badBlocks.some(
       ({ firstSector, sectors }) => firstSector <= sector && sector < firstSector + sectors,
     );
-    if (expected !== CHECKSUM.UNKNOWN && state !== REGION_STATE.DIRTY && !isBad)
-      return 'unexpected';
+    const hasChecksum = expected !== CHECKSUM.UNKNOWN && expected !== CHECKSUM.CONFLICT;
+    if (hasChecksum && state !== REGION_STATE.DIRTY && !isBad) return 'unexpected';
     isVerified = false;
   }
   return isVerified ? 'verified' : 'unverified';

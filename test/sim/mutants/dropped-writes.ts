@@ -1,10 +1,8 @@
 // Mutants (injected bugs, see inject.ts) in the handling of disks that drop writes (invariants S5 to S7).
-import type { Task } from '../../../core/block/task.ts';
 import { ChecksumCache } from '../../../core/mirror/checksums/cache.ts';
 import { CrossCheck } from '../../../core/mirror/checksums/cross-check.ts';
 import { CHECKSUM } from '../../../core/mirror/checksums/block-checksum.ts';
 import { ChecksumPrefetcher } from '../../../core/mirror/checksums/prefetch.ts';
-import type { ChecksumState } from '../../../core/mirror/checksums/settlement.ts';
 import { ChecksumTable } from '../../../core/mirror/checksums/table.ts';
 import { Leg } from '../../../core/mirror/legs/leg.ts';
 import { RegionCopy } from '../../../core/mirror/resync/region-copy.ts';
@@ -13,11 +11,13 @@ import {
   runDroppedWrites,
   runFaultyCrossCheck,
   runForeignData,
+  runUnlistedConflict,
 } from '../scenarios/dropped-writes.ts';
 import { mutantFactory, patchMethod, type Mutant } from './inject.ts';
 
 const dropMutant = mutantFactory(runDroppedWrites);
 const crossCheckMutant = mutantFactory(runFaultyCrossCheck);
+const unlistedMutant = mutantFactory(runUnlistedConflict);
 const foreignMutant = mutantFactory(runForeignData);
 
 export const DROPPED_WRITE_MUTANTS: readonly Mutant[] = [
@@ -41,12 +41,12 @@ export const DROPPED_WRITE_MUTANTS: readonly Mutant[] = [
     patchMethod<ChecksumTable, [number, number]>(
       ChecksumTable.prototype,
       'put',
-      (_, call, [, checksum]) => (checksum === CHECKSUM.UNKNOWN ? undefined : call()),
+      (_, call, [, checksum]) => (checksum === CHECKSUM.CONFLICT ? undefined : call()),
     ),
   ),
-  dropMutant('believe a checksum of a conflict that one disk has failed to erase', 97, () =>
+  dropMutant('believe a checksum of a conflict that one disk has failed to replace', 97, () =>
     patchMethod(ChecksumCache.prototype, 'listStored', (_, call) =>
-      (call() as number[]).filter((checksum) => checksum !== CHECKSUM.UNKNOWN),
+      (call() as number[]).filter((checksum) => checksum !== CHECKSUM.CONFLICT),
     ),
   ),
   dropMutant('copy a hole without verifying it', 62, () =>
@@ -57,14 +57,12 @@ export const DROPPED_WRITE_MUTANTS: readonly Mutant[] = [
       call(block, versions, true),
     ),
   ),
-  crossCheckMutant('erase the checksums of a conflict that could not be listed', 6, () =>
-    patchMethod<{ state: ChecksumState }, [readonly number[]]>(
-      CrossCheck.prototype,
-      'recordConflicts',
-      function* ({ state }, call, [blocks]): Task {
-        yield* call() as Task;
-        for (const block of blocks) state.table.put(block, CHECKSUM.UNKNOWN);
-      },
+  unlistedMutant('protect a conflict only by the bad block list', 1, () =>
+    patchMethod<ChecksumTable, [number, number]>(
+      ChecksumTable.prototype,
+      'put',
+      (_, call, [block, checksum]) =>
+        call(block, checksum === CHECKSUM.CONFLICT ? CHECKSUM.UNKNOWN : checksum),
     ),
   ),
   foreignMutant('leave the former content of a new leg at a bad block', 5, () =>

@@ -21,6 +21,7 @@ import {
   runDroppedWrites,
   runFaultyCrossCheck,
   runForeignData,
+  runUnlistedConflict,
 } from '../scenarios/dropped-writes.ts';
 import { runLostZeros } from '../scenarios/lost-zeros.ts';
 import { genGrowOptions } from '../harness/grow.ts';
@@ -145,6 +146,7 @@ export const SCENARIO_KINDS = {
   'stalled-sums': scriptedKind(0, 250, runStalledChecksums),
   'dropped-writes': scriptedKind(1, 500, runDroppedWrites),
   'faulty-cross-check': scriptedKind(0, 20, runFaultyCrossCheck),
+  'unlisted-conflict': scriptedKind(0, 20, runUnlistedConflict),
   'lost-zeros': scriptedKind(0, 6, runLostZeros),
   'foreign-data': scriptedKind(0, 200, runForeignData),
   rot: scriptedKind(3, 30, runCorruption),

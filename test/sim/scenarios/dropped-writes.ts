@@ -4,6 +4,7 @@
  * In `runDroppedWrites`, one leg drops the data of a client write, its checksum, or both. The seed
  * selects the block's history, the state of the checksum cache, and what touches the block first.
  * In `runFaultyCrossCheck`, the leg drops both, and a second fault strikes when a read finds the dispute.
+ * In `runUnlistedConflict`, the superblocks cannot list that dispute, and then the legs with the new data leave.
  * In `runForeignData`, a used disk joins the mirror, and the rebuild leaves one block unwritten.
  */
 
@@ -15,7 +16,7 @@ import {
   locateSuperblocks,
   type SectorRange,
 } from '../../../core/mirror/format/layout.ts';
-import { addLeg } from '../../../core/mirror/legs/membership.ts';
+import { addLeg, failLeg } from '../../../core/mirror/legs/membership.ts';
 import type { ScrubRepair } from '../../../core/mirror/scrub/scrub-report.ts';
 import { Prng } from '../../support/util/prng.ts';
 import { readVisible } from '../checkers/checker.ts';
@@ -43,6 +44,10 @@ export function runDroppedWrites(seed: number, trace: Trace = null): SimResult {
 
 export function runFaultyCrossCheck(seed: number, trace: Trace = null): SimResult {
   return runScenario(genScenarioOptions(seed), trace, (sim) => new Scenario(sim).failCrossCheck());
+}
+
+export function runUnlistedConflict(seed: number, trace: Trace = null): SimResult {
+  return runScenario(genScenarioOptions(seed), trace, (sim) => new Scenario(sim).loseNewData());
 }
 
 export function runForeignData(seed: number, trace: Trace = null): SimResult {
@@ -173,27 +178,59 @@ class Scenario {
     this.mayFail = false;
   }
 
+  /** Makes one leg drop a write together with its checksum, empties the caches, and returns that leg. */
+  private createDispute(): number {
+    const liar = this.prng.below(this.sim.options.legs);
+    const { faults } = at(this.sim.disks, liar);
+    this.fill(true);
+    faults.dropWrites(this.range);
+    faults.dropWrites(this.getChecksumArea(liar));
+    this.submit(REQ_OP.WRITE, this.block);
+    this.settle();
+    faults.clear();
+    this.restart();
+    return liar;
+  }
+
+  private failSuperblockWrites(): void {
+    for (const { faults, sectors } of this.sim.disks.slice(0, this.sim.options.legs)) {
+      const first = locateSuperblocks(sectors).b;
+      faults.add({ kind: 'write', first, last: sectors, errno: ERRNO.EIO, remaining: Infinity });
+    }
+  }
+
+  /** Once a read has found a conflict, the old data must not be served, even from the only remaining leg. */
+  loseNewData(): void {
+    const { sim, prng } = this;
+    const liar = this.createDispute();
+    this.failSuperblockWrites();
+    this.mayFail = true;
+    this.submit(REQ_OP.READ, this.block);
+    this.settle();
+    // With a third leg, two copies confirm each other, and there is no conflict.
+    if (sim.options.legs > 2) return;
+    checkConflictReported(sim, this.events);
+    const crashes = prng.ratio(1, 2);
+    if (crashes) sim.crash(false);
+    for (const { faults } of sim.disks) faults.clear();
+    if (crashes) sim.restart(sim.disks.map((_, disk) => disk === liar));
+    for (const leg of sim.daemon.mirror.legs)
+      if (leg.slot !== liar && leg.isActive) failLeg(sim.daemon.mirror, leg, () => undefined);
+    this.readAll();
+    this.scrub('majority');
+    this.readAll();
+  }
+
   /** Reads may fail here, but must never return the old data, although that matches its own checksum. */
   failCrossCheck(): void {
     const { sim, prng, range } = this;
     const legDisks = sim.disks.slice(0, sim.options.legs);
-    const liar = prng.below(legDisks.length);
-    const liarFaults = at(legDisks, liar).faults;
-    this.fill(true);
-    liarFaults.dropWrites(range);
-    liarFaults.dropWrites(this.getChecksumArea(liar));
-    this.submit(REQ_OP.WRITE, this.block);
-    this.settle();
-    liarFaults.clear();
-    this.restart();
-
+    const liar = this.createDispute();
     const fault = prng.pick(['new data is unreadable', 'superblocks are unwritable']);
-    for (const { faults, sectors } of legDisks) {
-      if (fault === 'superblocks are unwritable') {
-        const first = locateSuperblocks(sectors).b;
-        faults.add({ kind: 'write', first, last: sectors, errno: ERRNO.EIO, remaining: Infinity });
-      } else if (faults !== liarFaults) faults.addBadBlocks(range.firstSector, range.firstSector);
-    }
+    if (fault === 'superblocks are unwritable') this.failSuperblockWrites();
+    else
+      for (const { faults } of legDisks.toSpliced(liar, 1))
+        faults.addBadBlocks(range.firstSector, range.firstSector);
     this.mayFail = true;
     for (let i = 0; i < legDisks.length; i += 1) this.submit(REQ_OP.READ, this.block);
     this.settle();
