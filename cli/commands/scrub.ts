@@ -1,14 +1,14 @@
 /*
- * `dmio scrub` compares the legs of a RAID 1 mirror (the copies of its data) and optionally repairs
+ * `dmio scrub` compares the legs of a RAID 1 mirror (the copies of its data) and repairs
  * mismatches. The scrub runs in the daemon. This command starts or stops the scrub, polls until the
  * scrub ends, and prints the result.
  */
 
 import { setTimeout as sleep } from 'node:timers/promises';
-import type { Command } from 'commander';
+import { Option, type Command } from 'commander';
 import { ControlError } from '../../core/control/error.ts';
 import { getHealthyLegs } from '../../core/control/redundancy.ts';
-import type { DeviceStatus, ScrubReport } from '../../core/control/status.ts';
+import type { DeviceStatus, ScrubReport, ScrubStatus } from '../../core/control/status.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { resolveLegPath, CommandContext, withExample } from '../client/context.ts';
 import { formatAdvice } from '../../core/control/device-text.ts';
@@ -17,6 +17,7 @@ import { shouldShowProgress } from '../terminal/progress.ts';
 import { ProgressLine } from '../terminal/screen.ts';
 
 interface ScrubOptions {
+  dryRun?: boolean;
   repair?: boolean;
   /** The path, URI or index of the leg to copy from in a repair. */
   from?: string;
@@ -38,16 +39,16 @@ const SCRUB_INTERVAL_MS = 30 * 24 * 3600 * 1000;
 export function addScrub(program: Command): void {
   const command = program
     .command('scrub')
-    .summary('check that the legs of a mirror match, and optionally repair them')
+    .summary('check that the legs of a mirror match, and repair them')
     .description(
       reflow(`
         Read all in-sync legs of a mirror, compare them with each other and with their checksums, and
-        report mismatches. This corresponds to the check and repair actions of md, or to zpool scrub.
+        repair each block for which the checksum identifies the correct copy, as zpool scrub does.
         The mirror stays online. The command waits for the result; if you interrupt it, the scrub
         continues in the background, and also after a restart of the daemon.
 
-        With --repair, the copy that matches the checksum overwrites the other copies. Data without a
-        checksum is repaired by majority vote. A leg that was resynced from another leg is not an
+        With --repair, data without a checksum is also repaired, by
+        majority vote. A leg that was resynced from another leg is not an
         independent copy, so it does not count in the vote until a scrub has found all legs identical.
         If there is no majority, as in a mirror with two legs, choose the correct leg with --from.
         If the checksums show that the chosen leg is wrong for a block, that block is reported and
@@ -67,7 +68,8 @@ export function addScrub(program: Command): void {
       '[NAME]',
       'name of the mirror (default: every mirror that has checksums or two in-sync legs)',
     )
-    .option('--repair', 'repair the mismatches that are found')
+    .addOption(new Option('--dry-run', 'only report, and repair nothing').conflicts('repair'))
+    .option('--repair', 'also repair the mismatches that no checksum decides, by vote or --from')
     .option(
       '--from <LEG>',
       'with --repair, copy from this leg, except where the checksums show that another leg is correct',
@@ -137,6 +139,8 @@ function canScrub(device: DeviceStatus): boolean {
 function isDue(device: DeviceStatus): boolean {
   const { scrub, legs } = device;
   const healthyCount = getHealthyLegs(device).length;
+  // A dry run must not postpone the repair of what it has found.
+  if (scrub?.repair === 'none' && scrub.mismatchedBytes > 0) return true;
   const hasEndedIncomplete = scrub?.state === 'done' && scrub.incomplete === true;
   // The last disk of a degraded mirror must not be scrubbed every day just because the date is old.
   if (hasEndedIncomplete && healthyCount < Math.min(2, legs.length)) return false;
@@ -149,14 +153,15 @@ function isDue(device: DeviceStatus): boolean {
 
 async function scrubDevice(
   name: string,
-  { repair, from, acceptDataLoss, stop, restart, background }: ScrubOptions,
+  options: ScrubOptions,
   context: CommandContext,
 ): Promise<void> {
+  const { from, acceptDataLoss, stop, restart, background } = options;
   const sourceLeg = from === undefined || /^\d+$/.test(from) ? from : resolveLegPath(from);
   let report = await context.call('scrub', {
     name,
     action: stop === true ? 'stop' : 'start',
-    repair: repair !== true ? 'none' : sourceLeg === undefined ? 'majority' : 'from-leg',
+    repair: chooseRepair(options),
     from: sourceLeg,
     acceptDataLoss,
     anew: restart === true,
@@ -180,6 +185,12 @@ async function scrubDevice(
   const condition = devices[0]?.conditions.find(({ health }) => health === 'INCONSISTENT');
   const advice = condition === undefined ? 'the legs differ' : formatAdvice(condition);
   throw new ControlError('legs-differ', `${name}: ${advice}`);
+}
+
+function chooseRepair({ dryRun, repair, from }: ScrubOptions): ScrubStatus['repair'] {
+  if (dryRun === true) return 'none';
+  if (repair !== true) return 'checksums';
+  return from === undefined ? 'majority' : 'from-leg';
 }
 
 function isComplete({ scrub }: ScrubReport): boolean {

@@ -165,9 +165,14 @@ function getScrubAction(name: string, repairs: boolean): Action {
     label: repairs ? 'Repair' : 'Scrub',
     title: `Scrub ${name}`,
     description:
-      'Reads and compares all in-sync legs. Client I/O has priority, so a scrub can take hours.',
+      'Reads all in-sync legs, and repairs what the checksums decide. Client I/O has priority, so a scrub can take hours.',
     fields: [
-      { id: 'repair', kind: 'checkbox', label: 'Repair mismatches', initial: String(repairs) },
+      {
+        id: 'repair',
+        kind: 'checkbox',
+        label: 'Repair other mismatches by majority vote',
+        initial: String(repairs),
+      },
     ],
     buildCommand: (read) => ({
       name: 'scrub',

@@ -113,7 +113,7 @@ export interface MirrorScrubStatus {
   readonly incomplete?: true;
   /** When such a scrub reached the last region. Not persisted. */
   readonly incompleteAtMs?: number;
-  readonly repair: 'none' | 'majority' | 'from-leg';
+  readonly repair: 'none' | 'checksums' | 'majority' | 'from-leg';
   /** The index of the leg that a `from-leg` repair copies from, and otherwise null. */
   readonly fromLeg: number | null;
   readonly doneBytes: number;

@@ -332,11 +332,11 @@ const COMMANDS = {
       name: z.string(),
       action: z.enum(['start', 'stop', 'show']),
       /**
-       * How to handle a mismatch. `none` only reports it. `majority` keeps the data that matches the
-       * checksums, or else the data that most legs have. `from-leg` copies from the leg that `from`
-       * names.
+       * How to handle a mismatch. `none` only reports it. `checksums`, the default, keeps the data that
+       * matches the checksums. `majority` otherwise keeps the data that most legs have. `from-leg` copies
+       * from the leg that `from` names.
        */
-      repair: z.enum(['none', 'majority', 'from-leg']).optional(),
+      repair: z.enum(['none', 'checksums', 'majority', 'from-leg']).optional(),
       from: z.string().optional(),
       /** Copy from the leg `from` also where no leg matches the checksum. */
       acceptDataLoss: z.boolean().optional(),

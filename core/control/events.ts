@@ -140,7 +140,7 @@ export const EVENT_TYPES: {
   'resync-finished': define(0x04, 'info', 'quiet', describeResyncOutcome),
   'scrub-started': define(0x09, 'info', 'quiet', ({ repairs, firstRegion }) => {
     const from = firstRegion === 0 ? '' : ` at region ${firstRegion}`;
-    return `${repairs ? 'scrub with repair' : 'scrub'} started${from}`;
+    return `${repairs ? 'scrub' : 'scrub without repair'} started${from}`;
   }),
   'scrub-mismatch': define(0x0a, 'warn', 'alert', describeMismatch),
   'scrub-finished': define(0x0b, 'info', 'quiet', describeScrubOutcome),

@@ -465,7 +465,8 @@ const PROBLEMS = {
           'To list it and repair what is possible',
         ] as const,
       }[evidence];
-      return advise(message, action, shell`dmio scrub ${name} --repair`);
+      const scrub = shell`dmio scrub ${name}`;
+      return advise(message, action, evidence === 'checksums' ? scrub : `${scrub} --repair`);
     },
   },
   /** The `copies` were resynced from another leg, and have no vote. */

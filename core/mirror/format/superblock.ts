@@ -314,7 +314,8 @@ const SCRUB_HOLES_OFFSET = 504;
 const BLOCK_SHIFT_OFFSET = 451;
 const OLD_METADATA_OFFSET = 488;
 /** The codes for a scrub's repair mode. A stored 0 means that no scrub is recorded. */
-const SCRUB_REPAIR = { CHECK: 1, MAJORITY: 2, FROM_LEG: 3 } as const;
+/** The modes of a scrub. The stored code is the index plus 1. */
+const SCRUB_REPAIRS = ['none', 'majority', 'from-leg', 'checksums'] as const;
 const SCRUB_STATES = ['stopped', 'done', 'running'] as const;
 const HEADER_BYTES = 512;
 const ENTRY_BYTES = 120;
@@ -468,9 +469,8 @@ function encodeScrub(view: DataView, checkpoint: ScrubCheckpoint): void {
   const { repair, region, mismatchedSectors, repairedSectors, unreadableSectors, ranges } =
     checkpoint;
   const { state, doneAtMs, differedBefore, holeSectors } = checkpoint;
-  const { CHECK, MAJORITY, FROM_LEG } = SCRUB_REPAIR;
-  const kind = repair === 'none' ? CHECK : repair === 'majority' ? MAJORITY : FROM_LEG;
-  view.setUint8(SCRUB_OFFSET, kind);
+  const kind = typeof repair === 'string' ? repair : 'from-leg';
+  view.setUint8(SCRUB_OFFSET, SCRUB_REPAIRS.indexOf(kind) + 1);
   view.setUint8(SCRUB_OFFSET + 1, typeof repair === 'string' ? 0 : repair.fromSlot);
   view.setUint8(SCRUB_OFFSET + 2, SCRUB_STATES.indexOf(state));
   view.setUint32(SCRUB_DONE_SECONDS_OFFSET, Math.floor(doneAtMs / 1000), true);
@@ -497,22 +497,16 @@ function decodeOldMetadata(view: DataView, bitmapSector: number): SectorRange | 
  * scrub starts over.
  */
 function decodeScrub(view: DataView, regions: number): ScrubCheckpoint | null {
-  const kind = view.getUint8(SCRUB_OFFSET);
+  const kind = SCRUB_REPAIRS[view.getUint8(SCRUB_OFFSET) - 1];
   const fromSlot = view.getUint8(SCRUB_OFFSET + 1);
   const [region, mismatchedSectors, repairedSectors, unreadableSectors] = [8, 16, 24, 32].map(
     (offset) => getU64(view, SCRUB_OFFSET + offset) ?? 0,
   );
-  if (kind < SCRUB_REPAIR.CHECK || kind > SCRUB_REPAIR.FROM_LEG || fromSlot >= MAX_SLOTS)
-    return null;
+  if (kind === undefined || fromSlot >= MAX_SLOTS) return null;
   if (region === undefined || region > regions) return null;
   return {
     state: SCRUB_STATES[view.getUint8(SCRUB_OFFSET + 2)] ?? 'stopped',
-    repair:
-      kind === SCRUB_REPAIR.CHECK
-        ? 'none'
-        : kind === SCRUB_REPAIR.MAJORITY
-          ? 'majority'
-          : { fromSlot },
+    repair: kind === 'from-leg' ? { fromSlot } : kind,
     region,
     mismatchedSectors: mismatchedSectors ?? 0,
     repairedSectors: repairedSectors ?? 0,

@@ -33,7 +33,7 @@ export type EndedState =
 type PassState =
   /** The pass has not run. A mirror without a checkpoint begins with such a pass. */
   | { readonly phase: 'new' }
-  /** `isAutomatic` means that the mirror started the pass by itself. It then never repairs by vote. */
+  /** `isAutomatic` means that the mirror started the pass by itself. */
   | { readonly phase: 'running'; readonly isAutomatic: boolean }
   | EndedState;
 

@@ -1,5 +1,5 @@
 /*
- * Scrubs one region of a RAID 1 mirror: compares the legs, and repairs them if requested. scrub.ts
+ * Scrubs one region of a RAID 1 mirror: compares the legs, and repairs them. scrub.ts
  * schedules the regions.
  *
  * A leg's slot is its permanent number, whereas a `legIndex` is a position in the current
@@ -11,14 +11,14 @@
  *    each other chunk from all in-sync legs.
  * 3. If the legs are equal and contradict no checksum, fill in missing checksums and continue with
  *    the next chunk.
- * 4. If a read failed, or the legs differ and a repair was requested, exchange the lock for an
+ * 4. If a read failed, or the legs differ and this is no dry run, exchange the lock for an
  *    exclusive one. Mark the region as dirty in the write-intent bitmap. Read the chunk again,
  *    because a client may have written while the lock was released.
  * 5. Choose the source for each mismatch from the checksums, by majority, or as the administrator
  *    specified. Write its data to the other legs, and report the mismatch.
  *
- * A block that one leg cannot read is rewritten there if the readable legs agree, even when no
- * repair was requested. If they disagree and no source can be chosen, the block is left alone,
+ * A block that one leg cannot read is rewritten there if the readable legs agree, except in a
+ * dry run. If they disagree and no source can be chosen, the block is left alone,
  * because copying one version would give that version a false majority. A block for which no leg
  * matches the checksum is only reported and listed as bad, unless the administrator accepts it.
  * No repair overwrites data that matches its checksum, unless the administrator resolves a conflict.
@@ -46,7 +46,7 @@ import {
 import { RepairWriter, type RepairWriterOwner } from '../background/repair.ts';
 import type { Arbiter, ResyncWaiter, DirtyBitWaiter, RepairContext } from '../state.ts';
 import { findMajorityLeg } from '../background/majority.ts';
-import { canMerge, type ScrubFindings } from './scrub-report.ts';
+import { canMerge, type ScrubFindings, type ScrubMode } from './scrub-report.ts';
 import { CHECKSUM_BLOCK_SECTORS, CHECKSUMS_NOT_LOADED } from '../checksums/block-checksum.ts';
 import { ZeroMap, type ZeroMapOwner } from '../background/zero-map.ts';
 
@@ -61,7 +61,7 @@ import { ZeroMap, type ZeroMapOwner } from '../background/zero-map.ts';
  */
 export type ScrubOutcome = 'checked' | 'unreadable' | 'unfinished';
 
-export type RepairSource = 'none' | 'majority' | Leg;
+export type RepairSource = ScrubMode | Leg;
 
 interface RegionScrubberOwner {
   /** The latest pass (scrub-pass.ts). A region keeps the values that it found at its start. */
@@ -69,7 +69,6 @@ interface RegionScrubberOwner {
     readonly repair: RepairSource;
     /** True if the specified source leg is also used where no leg matches the checksum. */
     readonly acceptsBadBlocks: boolean;
-    readonly isAutomatic: boolean;
     readonly findings: ScrubFindings;
   };
   /** The slots of the legs that count toward a majority. */
@@ -122,7 +121,6 @@ export class RegionScrubber
   private findings: ScrubFindings;
   private repair: RepairSource = 'none';
   private acceptsBadBlocks = false;
-  private usesVotes = true;
   private chunkBytes = 0;
   /**
    * The limit on the chunk size, which is halved after a read error and doubles again after each
@@ -173,7 +171,6 @@ export class RegionScrubber
     this.findings = this.scrub.pass.findings;
     this.repair = this.scrub.pass.repair;
     this.acceptsBadBlocks = this.scrub.pass.acceptsBadBlocks;
-    this.usesVotes = !this.scrub.pass.isAutomatic;
     this.sector = region * this.mirror.regionSectors;
     this.maxChunkSectors = Infinity;
     this.canWrite = true;
@@ -234,7 +231,7 @@ export class RegionScrubber
    * Reads the chunk for a repair once both the superblock and the region are durably marked as
    * dirty. Otherwise requests the missing mark, whose callback calls this method again. As for a
    * client write, the marks ensure that absent legs get the region resynced even after a crash.
-   * A read-only mirror only reads the chunk again, to locate the error.
+   * A dry run or a read-only mirror only reads the chunk again, to locate the error.
    *
    * Unlike a client write, the repair never counts as in progress or unflushed, and only keeps the
    * region dirty. If a flush fails on all legs, the mirror rewrites all such regions from the first
@@ -242,7 +239,7 @@ export class RegionScrubber
    */
   private prepareRepair(): void {
     const { mirror, region } = this;
-    if (mirror.limits.readOnly) {
+    if (mirror.limits.readOnly || this.repair === 'none') {
       this.canWrite = false;
       this.readChunk();
     } else if (!mirror.updateQueue.ensureMarkedDirty()) mirror.updateQueue.wait(this);
@@ -542,9 +539,9 @@ export class RegionScrubber
   private chooseRepairSource(mismatch: ScrubMismatch): number | null {
     const { repair } = this;
     if (repair === 'none') return null;
+    if (repair === 'checksums') return mismatch.right ?? null;
     if (repair === 'majority') {
-      const mayVote =
-        this.usesVotes && mismatch.noCorrectCopy !== true && mismatch.isConflict !== true;
+      const mayVote = mismatch.noCorrectCopy !== true && mismatch.isConflict !== true;
       return mismatch.right ?? (mayVote ? findMajorityLeg(mismatch, this.scrub.voters) : null);
     }
     const group = mismatch.groups.find((slots) => slots.includes(repair.slot));

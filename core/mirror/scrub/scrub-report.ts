@@ -9,12 +9,17 @@
 import type { ScrubMismatch, UnreadableRange } from '../../base/status.ts';
 
 /**
- * How a scrub repairs a mismatch: not at all, by checksums and then by a majority of the voters, or
- * from the leg in slot `fromLeg`.
+ * What a scrub repairs without a specified leg:
+ *
+ * - `none`: nothing, as in a dry run.
+ * - `checksums`: unreadable blocks, and the mismatches that a checksum decides. This is the default.
+ * - `majority`: also the other mismatches, by a majority of the voters.
  */
+export type ScrubMode = 'none' | 'checksums' | 'majority';
+
+/** How a scrub repairs a mismatch: by its mode, or from the leg in slot `fromLeg`. */
 export type ScrubRepair =
-  | 'none'
-  | 'majority'
+  | ScrubMode
   | {
       readonly fromLeg: number;
       /** Copy from that leg also where no leg matches the checksum. */
@@ -145,7 +150,7 @@ export interface ScrubCheckpoint {
   /**
    * The repair mode. A source leg is identified by its slot, which stays the same across restarts.
    */
-  readonly repair: 'none' | 'majority' | { readonly fromSlot: number };
+  readonly repair: ScrubMode | { readonly fromSlot: number };
   /** The region at which to continue. All earlier regions have been processed. */
   readonly region: number;
   /** This and the next four fields are the counts of `ScrubFindings`. */

@@ -7,10 +7,9 @@
  * A pass is *complete* if it has tried to read every range on every leg. It is *conclusive* if it can say for
  * every range whether the in-sync legs agree.
  *
- * A scrub never guesses which leg is correct. A mismatch is repaired only on request, and only from
- * a leg that the checksums, a majority of votes or the administrator has identified. Other
- * mismatches are only reported. One scrub repairs without a request: the automatic scrub after repeated
- * corruption (required-scrub.ts). It repairs only what the checksums decide.
+ * A scrub never guesses which leg is correct. It repairs what the checksums decide, as a read does. On
+ * request, it also repairs from a leg that a majority of votes or the administrator has identified. Other
+ * mismatches are only reported.
  *
  * In a repair by majority, each leg normally has one vote. However, data that a resync has copied
  * is not independent evidence. If leg A is corrupt and a new leg C is resynced from A, then A and C
@@ -116,13 +115,9 @@ export class Scrub {
     this.required.kick();
   }
 
-  /**
-   * Starts the scrub that `required` asks for, unless a scrub is running. In an automatic pass, `majority` repairs
-   * only what the checksums decide.
-   */
+  /** Starts the scrub that `required` asks for, unless a scrub is running. */
   private startAutomatically(): void {
-    if (!this.isRunning)
-      this.start(this.mirror.checksums === null ? 'none' : 'majority', true, true);
+    if (!this.isRunning) this.start('checksums', true, true);
   }
 
   /**

@@ -20,11 +20,7 @@ import { getScrubStatus } from './status.ts';
 
 export interface ScrubCommand {
   readonly action: 'start' | 'stop' | 'show';
-  /**
-   * How to resolve a difference: only report it, use the majority of the legs, or copy from the leg
-   * `from`.
-   */
-  readonly repair: 'none' | 'majority' | 'from-leg';
+  readonly repair: ScrubStatus['repair'];
   /** The name or slot number of the source leg if `repair` is `from-leg`. */
   readonly from: string | null;
   /** If true, a `from-leg` repair also accepts the blocks that match their checksums on no leg. */
@@ -52,7 +48,7 @@ export type DeviceStats = Omit<DeviceCounts, 'name'>;
 /**
  * Starts or stops a scrub, or only reports its state (`show`). Does not wait for the scrub to
  * finish. If a `majority` repair is impossible because only two legs are in sync, starts a scrub
- * without repair instead.
+ * without a vote instead.
  * @throws ControlError with code `no-leg` if the mirror has no leg `command.from` to repair from
  * @throws ControlError with code `would-lose-data` if that leg is not in sync
  * @throws ControlError with code `busy` if a scrub cannot start because one is already running,
@@ -67,10 +63,9 @@ export function runScrubCommand(parts: BuiltDevice, command: ScrubCommand): Sync
   } else if (command.action === 'start') {
     checkIoNotSuspended(mirror);
     let refusal = mirror.scrub.start(toScrubRepair(mirror, command), command.anew);
-    // Two legs have no majority, so only compare them and let the user decide about any
-    // differences.
-    if (refusal === 'no-majority') refusal = mirror.scrub.start('none', command.anew);
-    assert(refusal !== 'no-majority', 'a scrub without repair does not need a majority');
+    // Two legs have no majority, so the user has to decide about any differences.
+    if (refusal === 'no-majority') refusal = mirror.scrub.start('checksums', command.anew);
+    assert(refusal !== 'no-majority', 'a scrub without a vote does not need a majority');
     if (refusal !== null) throw scrubRefusedError(name, refusal, command);
   }
   return toSyncResult(mirror);

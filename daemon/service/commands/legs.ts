@@ -26,7 +26,7 @@ export const LEG_HANDLERS = {
   'confirm-fenced': ({ legs = [], ifToken }, { device }) =>
     device.legManager.confirmFenced(legs, ifToken).finally(() => device.standings.report()),
   scrub: async (
-    { name, action, repair = 'none', from, acceptDataLoss = false, anew = false },
+    { name, action, repair = 'checksums', from, acceptDataLoss = false, anew = false },
     { device },
   ) => {
     const source = from === undefined ? null : await device.legManager.resolveLegName(from);

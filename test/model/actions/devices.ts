@@ -382,7 +382,7 @@ export const DEVICE_ACTIONS = {
     needs: 'mirror',
     plan: ({ device, prng }) => {
       const { name, host } = device;
-      const repair = prng.pick(['none', 'majority', 'from-leg'] as const);
+      const repair = prng.pick(['none', 'checksums', 'majority', 'from-leg'] as const);
       // Even a corrupt source must not overwrite a copy that matches its checksum.
       const acceptDataLoss =
         prng.ratio(1, 2) && device.content.damage.size === 0 && !device.isScrubbing;

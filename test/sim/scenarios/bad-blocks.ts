@@ -94,7 +94,7 @@ class BadBlockScenario {
   /** Checks that a scrub finds the block before any client has read it. */
   private scrub(): void {
     const { scrub } = this.sim.daemon.mirror;
-    scrub.start('none', true);
+    scrub.start('checksums', true);
     this.settle();
     if (scrub.status()?.mismatchedBytes === 0) fail('the scrub has passed');
     this.expectBad('a scrub');

@@ -94,7 +94,7 @@ class CorruptionScenario {
       if (prng.ratio(1, 3)) this.restart(leg);
       if (prng.ratio(1, 2)) this.readAndVerify();
       else this.checkReport(this.scrub('none'), corruptBlocks, leg);
-      this.scrub('majority');
+      this.scrub('checksums');
       this.checkLegs();
       if (prng.ratio(1, 3)) this.corruptAllLegs();
       // Scrub again to check that no mismatch remains. This scrub also repairs corrupt checksums

@@ -132,7 +132,7 @@ class Host {
 
   scrub(): void {
     const { scrub } = this.sim.daemon.mirror;
-    scrub.start('none', false);
+    scrub.start('checksums', false);
     this.runUntil(() => !scrub.isRunning);
     checkScrubResult(this.sim, !this.eventKinds.has('leg-failed'));
   }

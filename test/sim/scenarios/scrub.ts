@@ -109,7 +109,7 @@ class ScrubScenario {
 
   private pickRepairMode(): ScrubRepair {
     const fromLeg = this.prng.below(this.options.legs);
-    return this.prng.pick<ScrubRepair>(['none', 'majority', 'majority', { fromLeg }]);
+    return this.prng.pick<ScrubRepair>(['checksums', 'majority', 'majority', { fromLeg }]);
   }
 
   /** Corrupts one block on some but not all legs, with either identical or different content. */
@@ -380,8 +380,8 @@ function chooseExpectedSource(
   repair: ScrubRepair,
   resyncedLeg: number,
 ): number | null {
-  if (repair === 'none') return null;
-  if (repair !== 'majority') return repair.fromLeg;
+  if (typeof repair !== 'string') return repair.fromLeg;
+  if (repair !== 'majority') return null;
   const voters = visible.filter((_, leg) => leg !== resyncedLeg);
   const majority = visible.findIndex((value) => {
     const votes = voters.filter((other) => other === value).length;

@@ -492,7 +492,7 @@ class SwarmScenario {
     const repairs = prng.below(100) < options.repairPercent;
     const fromLeg = prng.below(options.legs);
     const repair = prng.ratio(1, 2) ? 'majority' : { fromLeg };
-    const refusal = scrub.start(repairs ? repair : 'none', prng.ratio(1, 2));
+    const refusal = scrub.start(repairs ? repair : 'checksums', prng.ratio(1, 2));
     sim.log(() => `scrub: ${refusal ?? 'started'}`);
   }
 
