@@ -232,7 +232,7 @@ function withNewLegOptions(command: Command): void {
     .option('--create', 'create the leg file with the required size if it does not exist')
     .option(
       '--force',
-      'use the leg even if it contains a filesystem or other recognized data, which is overwritten',
+      'use the leg even if it contains a filesystem or other data, which is overwritten',
     );
 }
 

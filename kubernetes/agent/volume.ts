@@ -553,7 +553,7 @@ export class LocalVolume implements protocol.Ports {
   }
 
   /**
-   * Adds or re-adds a leg. A crash at the start of a full resync can leave a leg file with the volume's filesystem
+   * Adds or re-adds a leg. A crash at the start of a full resync can leave a leg file with the volume's data
    * but without a superblock. Such a file can hold nothing else, and no mirror starts from it.
    */
   private async attachLeg(command: 'leg-add' | 'leg-re-add', leg: string): Promise<LegReport> {
@@ -562,7 +562,9 @@ export class LocalVolume implements protocol.Ports {
       return await daemon.call(command, { name: this.name, leg });
     } catch (error) {
       const refusal = error instanceof ControlError ? error.refusal : undefined;
-      if (refusal?.code !== 're-add-refused' || refusal.reason !== 'has-data') throw error;
+      const reason = refusal?.code === 're-add-refused' ? refusal.reason : refusal?.code;
+      if (reason !== 'has-data' && reason !== 'not-the-leg' && reason !== 'leg-has-data')
+        throw error;
       return daemon.call(command, { name: this.name, leg, force: true });
     }
   }

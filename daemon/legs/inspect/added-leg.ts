@@ -5,7 +5,6 @@ import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { LegLineage } from '../../../core/mirror/superblock/lineage.ts';
 import type { LegMetadata } from '../../../core/mirror/format/superblock.ts';
 import { RemoteLeg } from '../../nbd/remote/leg.ts';
-import { hasData } from '../erase.ts';
 import { checkLabel, locateContent } from '../label.ts';
 import type { OpenLegs } from '../open-legs.ts';
 import { currentLegError, listCurrentLegs } from './current-leg.ts';
@@ -112,7 +111,6 @@ export async function decideReturningLeg(
   const isSameLeg = superblock?.legUuid === history.legUuid;
   if (isSameLeg) legs.setDataOffset(path, superblock.dataOffsetSectors);
   else if (onDisk.kind !== 'invalid') await locateContent(legs, path, onDisk);
-  const device = legs.getBlockDeviceOrAbsent(path);
   const hasLostData = whole instanceof RemoteLeg && !whole.isContentUnchanged;
   const stamp = legs.writeStamps.get(former.leg);
   const leg = inspectLeg(path, {
@@ -129,7 +127,6 @@ export async function decideReturningLeg(
     bitmap: async () =>
       (await mirror.isBitmapComplete(former.leg, onDisk)) ? 'complete' : 'incomplete',
     exportData: () => (hasLostData ? 'lost' : 'kept'),
-    sample: async () => ((await hasData(device)) ? 'data' : 'zeros'),
     superblock: () => classifySuperblock(path, onDisk, history),
     isCurrentElsewhere: () => (current.length > 0 ? 'yes' : 'no'),
   });

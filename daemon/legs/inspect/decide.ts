@@ -146,6 +146,13 @@ const CURRENT_PARTITION: Rule<unknown> = {
   verdict: refuse('current-leg'),
 };
 
+/** The disk holds data without a signature, such as plain dm-crypt or a tar archive. */
+const UNRECOGNIZED_DATA: Rule<unknown> = {
+  name: 'unrecognized-data',
+  when: (is) => !is('sample', 'zeros'),
+  verdict: (is) => refuse(is('sample', 'unknown') ? 'unchecked' : 'has-data'),
+};
+
 // A new mirror.
 
 export const CREATE_RULES: readonly Rule<CreatePurpose>[] = [
@@ -181,10 +188,10 @@ export const CREATE_RULES: readonly Rule<CreatePurpose>[] = [
     verdict: refuseSignature,
   },
   {
-    // The disk holds data without a signature, such as plain dm-crypt. --assume-clean erases nothing.
-    name: 'unrecognized-data',
-    when: (is, purpose) => mustBeUnused(purpose) && !purpose.assumeClean && !is('sample', 'zeros'),
-    verdict: (is) => refuse(is('sample', 'unknown') ? 'unchecked' : 'has-data'),
+    // --assume-clean erases nothing.
+    ...UNRECOGNIZED_DATA,
+    when: (is, purpose) =>
+      mustBeUnused(purpose) && !purpose.assumeClean && UNRECOGNIZED_DATA.when(is, purpose),
   },
   {
     // A filesystem fills the --from disk, so the metadata would overwrite its end. Neither --force nor
@@ -274,8 +281,9 @@ export const ADD_RULES: readonly Rule<AddPurpose>[] = [
     when: (is) => !is('signature', 'none'),
     verdict: refuseSignature,
   },
+  UNRECOGNIZED_DATA,
   {
-    // The disk is new, or was erased with wipefs. Its content is not sampled, so wipefs is enough.
+    // The disk is blank.
     name: 'unused',
     when: always,
     verdict: FULL_RESYNC,
@@ -472,16 +480,20 @@ export const RE_ADD_RULES: readonly Rule<AddPurpose>[] = [
     verdict: (is) => (is('superblock', 'own') ? refuse('has-data') : refuseSignature(is)),
   },
   {
+    ...UNRECOGNIZED_DATA,
+    verdict: (is) => refuse(is('sample', 'unknown') ? 'unchecked' : 'not-the-leg'),
+  },
+  {
     // The operator has put a new disk in place of the failed one.
     name: 'chosen-by-operator',
     when: (_, { by }) => by === 'operator',
     verdict: FULL_RESYNC,
   },
   {
-    // That disk may be meant for something else, or hold data without a signature.
+    // That disk may be meant for something else.
     name: 'other-device',
     when: always,
-    verdict: (is) => refuse(is('sample', 'zeros') ? 'blank' : 'not-the-leg'),
+    verdict: refuse('blank'),
   },
 ];
 

@@ -8,6 +8,7 @@ import { isLegUri } from '../../../core/control/leg-name.ts';
 import type { LegRefusalReason, Refusal } from '../../../core/control/refusal.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { describeError } from '../../host/os/system-error.ts';
+import { hasData } from '../erase.ts';
 import type { OpenLegs } from '../open-legs.ts';
 import { findCurrentPartition } from './current-leg.ts';
 import { decideLeg, type LegDecision, type LegPurpose } from './decide.ts';
@@ -81,6 +82,10 @@ export function createContentProbes(
     async signature() {
       const content = await getContent();
       return content === undefined ? 'none' : ['found', content.description];
+    },
+    async sample() {
+      if (legs.created.includes(path)) return 'zeros';
+      return (await hasData(legs.getBlockDeviceOrAbsent(path))) ? 'data' : 'zeros';
     },
     async hasCurrentPartition() {
       const found = await findCurrentPartition(legs.getBlockDeviceOrAbsent(path));

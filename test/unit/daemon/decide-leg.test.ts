@@ -154,11 +154,13 @@ describe('for all purposes and facts', () => {
     );
   });
 
-  it("without --force, a command overwrites only a device that has the leg's superblock or no signature", () => {
+  it("without --force, a command overwrites only a device that has the leg's superblock or is blank", () => {
     expectAll(
       (one) => isOverwritten(one) && 'by' in one.purpose && !isForced(one),
       ({ facts }) =>
-        facts.superblock === 'own' ? facts.label !== 'overwritten' : facts.signature === 'none',
+        facts.superblock === 'own'
+          ? facts.label !== 'overwritten'
+          : facts.signature === 'none' && facts.sample === 'zeros',
     );
   });
 
@@ -248,7 +250,7 @@ const EXAMPLES: readonly (readonly [string, LegPurpose, LegFacts, string])[] = [
   ['a split brain', reAdd('operator'), { superblock: 'foreign', isCurrentElsewhere: 'no' }, 'refuse foreign-superblock'],
   ['a replaced disk', reAdd('automatic'), { ...BLANK, sample: 'data' }, 'refuse not-the-leg'],
   ['a new disk', reAdd('automatic'), { ...BLANK, sample: 'zeros' }, 'refuse blank'],
-  ['a new disk, for an operator', reAdd('operator'), BLANK, 'full-resync'],
+  ['a new disk, for an operator', reAdd('operator'), { ...BLANK, sample: 'zeros' }, 'full-resync'],
 ];
 
 it.each(EXAMPLES)('decides on %s', (_, purpose, facts, expected) => {
