@@ -219,6 +219,8 @@ function classifyContent(status: LegStatus): Problem | null {
     return { code: 'leg-unsupported', leg, message: error.message };
   if (why === 'modified' || (error === null && cause?.code === 'modified-externally'))
     return { code: 'leg-modified', leg };
+  if (why === 'older-copy' || (error === null && cause?.code === 'rolled-back'))
+    return { code: 'leg-older-copy', leg };
   if (error === null && cause?.code === 'label-overwritten') return { ...otherData, sign: 'label' };
   if (why === 'blank') return { code: 'leg-blank', leg };
   if (why === 'current-leg') return { code: 'leg-in-other-mirror', leg };

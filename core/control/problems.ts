@@ -263,6 +263,17 @@ const PROBLEMS = {
         shell`dmio leg re-add ${name} ${leg}`,
       ),
   },
+  'leg-older-copy': {
+    code: 'leg-down',
+    health: 'DEGRADED',
+    remedy: 're-add',
+    advise: (name, { leg }: Leg) =>
+      advise(
+        `leg ${leg} is older than when the mirror last used it. If it is a clone that you want to keep, disconnect it`,
+        'To overwrite the leg',
+        shell`dmio leg re-add ${name} ${leg}`,
+      ),
+  },
   'leg-blank': {
     code: 'leg-down',
     health: 'DEGRADED',

@@ -84,6 +84,7 @@ export type LegRefusalReason =
   | 'has-data'
   | 'not-the-leg'
   | 'modified'
+  | 'older-copy'
   // A new disk has the leg's name. Only an operator can say that it is meant for the mirror.
   | 'blank'
   // The leg cannot be part of a new mirror.

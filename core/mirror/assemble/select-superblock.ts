@@ -155,6 +155,7 @@ import {
   type Superblock,
   type SuperblockCopy,
 } from '../format/superblock.ts';
+import { isOlderCopy } from '../superblock/lineage.ts';
 import {
   describeGeometryMismatch,
   describeNoInSyncLeg,
@@ -190,11 +191,8 @@ export interface LegPlan {
    * compatible. The authoritative bitmap then accounts for every region ever written on the leg.
    */
   readonly hasKnownHistory: boolean;
-  /**
-   * True if the leg is listed as active but holds a superblock older than an update that the leg is
-   * known to have stored, as after a restore from an image. Always false for an inactive leg.
-   */
-  readonly isRolledBack: boolean;
+  /** True if the leg lacks an update that it is known to have stored, as a clone or a restored image does. */
+  readonly isOlderCopy: boolean;
   /** Set by the caller if the leg's data has changed behind its checksums, which are then computed again. */
   readonly hasOutdatedChecksums?: boolean;
   /** The update that the next leg table records as this leg's last update. */
@@ -685,7 +683,7 @@ function buildAssembly(
     const deviceSectors =
       leg === undefined ? 0 : chooseDeviceSectors(inputs[leg.input], leg, authoritative);
     if (leg === undefined || deviceSectors === 0) {
-      return planMissingLeg(entry);
+      return planMissingLeg(entry, getLastStoredUpdate(entry, selected));
     }
     const relation = classifyLeg(leg.superblock, entry, selected, discarded.includes(leg), inputs);
     return { ...planPresentLeg(entry, leg, selected, relation), deviceSectors };
@@ -744,15 +742,14 @@ function chooseDeviceSectors(
  * Returns the plan for a leg that is absent, unreadable or too small. A bitmap resync stays
  * possible for now, because the leg's superblock is checked when the leg returns.
  */
-function planMissingLeg(entry: LegEntry): LegPlan {
-  const base = { input: null, entry, lastUpdate: entry.last, onDisk: null, deviceSectors: 0 };
-  const isRolledBack = false;
+function planMissingLeg(entry: LegEntry, lastUpdate: UpdateId): LegPlan {
+  const base = { input: null, entry, lastUpdate, onDisk: null, deviceSectors: 0 };
   return {
     ...base,
     state: 'missing',
     canResyncFromBitmap: true,
     hasKnownHistory: false,
-    isRolledBack,
+    isOlderCopy: false,
   };
 }
 
@@ -823,7 +820,7 @@ function planPresentLeg(
     state,
     canResyncFromBitmap,
     hasKnownHistory,
-    isRolledBack,
+    isOlderCopy: isOlderCopy(superblock, getLastStoredUpdate(entry, selected)),
     lastUpdate,
     entry,
     onDisk,

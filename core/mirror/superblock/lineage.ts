@@ -77,6 +77,14 @@ export function buildLineage(
 }
 
 /**
+ * Returns true if `found` predates `lastStored`, an update that the leg is known to have stored. No crash
+ * can cause that, because updates are written with FUA, and sequence numbers grow across incarnations.
+ */
+export function isOlderCopy(found: UpdateId, lastStored: UpdateId): boolean {
+  return found.sequence < lastStored.sequence;
+}
+
+/**
  * Returns true if the superblock found on a returning leg proves that the leg has not diverged,
  * even if the superblock comes from an unknown incarnation. A host leaves such a superblock behind
  * when it crashes or loses its connection during an update. The proof has two parts:

@@ -386,9 +386,9 @@ export class LegManager {
       return await this.reAddMovedLeg(disk, initiator);
     } catch (error) {
       if (!(error instanceof ControlError) || error.code !== 'would-lose-data') throw error;
-      // A modified leg needs no `--force`, and its superblock identifies it under either name.
-      if (error.refusal?.code === 're-add-refused' && error.refusal.reason === 'modified')
-        throw error;
+      // A modified or older leg needs no `--force`, and its superblock identifies it under either name.
+      const reason = error.refusal?.code === 're-add-refused' ? error.refusal.reason : null;
+      if (reason === 'modified' || reason === 'older-copy') throw error;
       const link = getLegLink(
         (await this.listSoughtLegs()).find((leg) => leg.path === path) ?? { path },
       );

@@ -3,11 +3,14 @@
  * `decideLeg` to the legs.
  */
 import { ignore, isOperationalError } from '../../../core/base/expected-errors.ts';
+import type { LegReason } from '../../../core/base/reasons.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import { advise, formatAdvice } from '../../../core/control/device-text.ts';
 import { getImageSectors } from '../../../core/mirror/format/superblock.ts';
 import { isPeerLeg } from '../../../core/control/leg-name.ts';
+import { describeLegReason } from '../../../core/control/leg-text.ts';
+import type { LegRefusalReason } from '../../../core/control/refusal.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
@@ -97,13 +100,18 @@ export async function planTrustedLegs(
     for (const { path, uuid } of plan.legs) {
       const verdict = verdicts.get(path);
       if (verdict?.kind !== 'leave-out') continue;
-      // An overwritten label needs no mark, because the re-add finds it again.
+      // An overwritten label or an older superblock needs no mark, because the re-add finds it again.
       if (verdict.reason === 'modified') markAsModified(legs, path);
-      const code = verdict.reason === 'modified' ? 'modified-externally' : 'label-overwritten';
-      leftOutByUuid.set(uuid, { path, reason: { code } });
-      await legs.markMissing(path, `${path} was modified outside dmiod`);
+      const reason = toLegReason(verdict.reason);
+      leftOutByUuid.set(uuid, { path, reason });
+      await legs.markMissing(path, `${path}: ${describeLegReason(reason)}`);
     }
   }
+}
+
+function toLegReason(refusal: LegRefusalReason): LegReason {
+  if (refusal === 'older-copy') return { code: 'rolled-back' };
+  return { code: refusal === 'modified' ? 'modified-externally' : 'label-overwritten' };
 }
 
 /**

@@ -437,7 +437,7 @@ function describeLegs(
   const recordedLegs = new Map(record?.legs.map((leg) => [leg.uuid, leg]));
   const taken = new Set(assembly.legs.flatMap(({ input }) => getInputPath(paths, input) ?? []));
   return assembly.legs.map((leg) => {
-    const { entry, input, state, isRolledBack, deviceSectors } = leg;
+    const { entry, input, state, deviceSectors } = leg;
     const before = recordedLegs.get(entry.uuid);
     let path = getInputPath(paths, input);
     if (path === undefined) {
@@ -456,7 +456,7 @@ function describeLegs(
       writeMostly: entry.writeMostly,
       failedByHand: entry.failedByHand,
       replaces: entry.replaces,
-      reason: isRolledBack ? { code: 'rolled-back' } : describeLegState(state, entry.failedByHand),
+      reason: describeLegState(state, entry.failedByHand),
       errors: entry.errors,
       deviceSectors: input === null ? (before?.deviceSectors ?? 0) : deviceSectors,
     };

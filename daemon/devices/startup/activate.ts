@@ -347,7 +347,7 @@ function restoreMissingLegKeys(
 
 function listModifiedLegEvents(legs: readonly LegRecord[]): readonly EventData[] {
   return legs.flatMap(({ path: leg, reason }) => {
-    const hasIntactLeg = isLeftOut(reason) || reason?.code === 'rolled-back';
+    const hasIntactLeg = isLeftOut(reason);
     const isModified = hasIntactLeg || reason?.code === 'possibly-modified-externally';
     return isModified ? [{ kind: 'leg-modified', leg, hasIntactLeg } as const] : [];
   });

@@ -76,9 +76,10 @@ export function keepsExternalWrites({ legs, approval }: MirrorPlan): boolean {
   return legs.some(({ reason }) => reason?.code === 'possibly-modified-externally');
 }
 
-/** Returns true if a leg is missing because the start has left it out. */
+/** Returns true if the start has left the leg out, or has found that it has lost writes. */
 export function isLeftOut(reason: LegRecord['reason']): boolean {
-  return reason?.code === 'modified-externally' || reason?.code === 'label-overwritten';
+  const code = reason?.code;
+  return code === 'modified-externally' || code === 'label-overwritten' || code === 'rolled-back';
 }
 
 /** Returns the bytes of the safety options on the legs, or no bytes if the device is not a mirror. */

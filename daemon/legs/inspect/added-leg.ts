@@ -2,7 +2,7 @@
 import { ControlError } from '../../../core/control/error.ts';
 import type { LegRefusalReason } from '../../../core/control/refusal.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
-import type { LegLineage } from '../../../core/mirror/superblock/lineage.ts';
+import { isOlderCopy, type LegLineage } from '../../../core/mirror/superblock/lineage.ts';
 import type { LegMetadata } from '../../../core/mirror/format/superblock.ts';
 import { RemoteLeg } from '../../nbd/remote/leg.ts';
 import { checkLabel, locateContent } from '../label.ts';
@@ -124,6 +124,8 @@ export async function decideReturningLeg(
     label: () => checkLabel(legs, path),
     stamp: () => classifyStamp(legs.devices.get(path), [stamp ?? []].flat(), stamp, superblock),
     state: () => 'inactive',
+    recency: () =>
+      superblock && isOlderCopy(superblock, history.lastUpdate) ? 'older-copy' : 'current',
     bitmap: async () =>
       (await mirror.isBitmapComplete(former.leg, onDisk)) ? 'complete' : 'incomplete',
     exportData: () => (hasLostData ? 'lost' : 'kept'),
@@ -153,6 +155,7 @@ function toError(name: string, leg: LegInspection, reason: LegRefusalReason): Co
   const messages: Partial<Record<LegRefusalReason, string>> = {
     'has-data': `${facts.label === 'overwritten' ? 'has lost its label' : `contains ${notes.signature}, but not the leg's superblock`}; ${OVERWRITE_HINT}`,
     modified: `was modified outside dmiod, and may have files that exist nowhere else. To overwrite it, run: dmio leg re-add ${names}`,
+    'older-copy': `is an older copy of itself, such as a clone. To overwrite it, run: dmio leg re-add ${names}`,
     blank: `is blank. To use it, run: dmio leg replace ${names} ${shellQuote(path)}`,
     'not-the-leg':
       'holds unidentified data, but not the superblock of the leg. To ' +

@@ -341,6 +341,12 @@ export const START_RULES: readonly Rule<StartPurpose>[] = [
     verdict: FULL_RESYNC,
   },
   {
+    // The leg is absent, and a dd clone has taken its place. The clone may be someone's backup.
+    name: 'older-copy',
+    when: (is, { isReadOnly }) => !isReadOnly && is('recency', 'older-copy'),
+    verdict: leaveOut('older-copy'),
+  },
+  {
     // The usual case, after a clean stop or a crash.
     name: 'intact-source',
     when: (is) => assessDoubt(is) === 'none' && is('state', 'in-sync'),
@@ -387,7 +393,7 @@ function resyncAsNeeded(is: Is): LegVerdict {
 
 function assessDoubt(is: Is): Doubt {
   if (showsOutsideWrite(is)) return isCorruptLastFile(is) ? 'touched' : 'modified';
-  if (is('state', 'in-sync') && is('recency', 'rolled-back')) return 'rolled-back';
+  if (is('state', 'in-sync') && !is('recency', 'current')) return 'rolled-back';
   return is('stamp', 'changed') && is('body', 'unknown') ? 'touched' : 'none';
 }
 
@@ -429,6 +435,13 @@ export const RE_ADD_RULES: readonly Rule<AddPurpose>[] = [
     verdict: refuse('unreachable'),
   },
   CURRENT_LEG,
+  {
+    // A dd clone has been connected, or a server exports an older image. It may be someone's backup.
+    name: 'older-copy',
+    when: (is, { by }) =>
+      by === 'automatic' && is('superblock', 'own') && is('recency', 'older-copy'),
+    verdict: refuse('older-copy'),
+  },
   {
     // The usual case: a cable was loose, or a server has restarted.
     name: 'unchanged',

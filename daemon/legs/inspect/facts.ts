@@ -56,8 +56,11 @@ export const FACT_VALUES = {
    * could not be opened, because an unidentified process holds it.
    */
   state: ['in-sync', 'resyncing', 'inactive', 'contested'],
-  /** `rolled-back` if an in-sync leg has lost a durable bitmap write (core/mirror/bitmap/sync-marker.ts). */
-  recency: ['current', 'rolled-back'],
+  /**
+   * `older-copy` if the superblock is older than one that the leg is known to have stored. `rolled-back` if
+   * the superblock is current, but the leg has lost a durable bitmap write (core/mirror/bitmap/sync-marker.ts).
+   */
+  recency: ['current', 'rolled-back', 'older-copy'],
   /** The leg that the operator has named with `--adopt`. */
   adoption: ['none', 'this-leg', 'other-leg'],
   /** `running` if the superblock of a contested leg has an update that the open legs lack. */

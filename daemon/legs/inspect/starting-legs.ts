@@ -40,7 +40,8 @@ export interface StartingMirror {
 
 export type StartVerdict = LegVerdict & { readonly hasUnreadableHead: boolean };
 
-type ProposedLeg = LegRecord & Pick<LegPlan, 'canResyncFromBitmap' | 'onDisk' | 'entry'>;
+type ProposedLeg = LegRecord &
+  Pick<LegPlan, 'canResyncFromBitmap' | 'isOlderCopy' | 'onDisk' | 'entry'>;
 
 /**
  * Checks that no other daemon runs the mirror from a leg that could not be opened. The daemon's sandbox
@@ -177,7 +178,8 @@ class StartInspector {
     return peers.find(({ isUntouched }) => isUntouched) ?? (clean ? peers[0] : undefined);
   }
 
-  private findRecency({ entry }: ProposedLeg): FactValue<'recency'> {
+  private findRecency({ entry, isOlderCopy }: ProposedLeg): FactValue<'recency'> {
+    if (isOlderCopy) return 'older-copy';
     const { authoritative, bitmapSequences } = this.mirror;
     if (authoritative.clean || bitmapSequences === undefined) return 'current';
     return hasLostBitmapWrite(entry.slot, bitmapSequences) ? 'rolled-back' : 'current';

@@ -21,6 +21,7 @@ import {
 import type { LegMetadata, Superblock } from '../../../core/mirror/format/superblock.ts';
 import type { Leg } from '../../../core/mirror/legs/leg.ts';
 import type { LegSuperblockStore } from '../../../core/mirror/superblock/leg-store.ts';
+import { isOlderCopy } from '../../../core/mirror/superblock/lineage.ts';
 import { approvePlan } from '../../../daemon/devices/start-plan/approve.ts';
 import { listCurrentLegs } from '../../../daemon/legs/inspect/current-leg.ts';
 import { decideLeg, decideStart, type LegDecision } from '../../../daemon/legs/inspect/decide.ts';
@@ -51,14 +52,15 @@ export class LegDecider {
     const present = assembly.legs.flatMap((plan) =>
       plan.input === null ? [] : [{ ...plan, disk: at(disks, plan.input) }],
     );
-    const facts = present.map(({ state, entry, canResyncFromBitmap, onDisk, disk }): LegFacts => {
+    const facts = present.map((leg): LegFacts => {
+      const { state, entry, canResyncFromBitmap, onDisk, disk } = leg;
       const hasLostWrites =
         !assembly.authoritative.clean && hasLostBitmapWrite(entry.slot, bitmap.sequenceBySlot);
       return {
         ...this.examine(disk, onDisk?.superblock),
         state: state === 'in-sync' || state === 'resyncing' ? state : 'inactive',
         bitmap: canResyncFromBitmap ? 'complete' : 'incomplete',
-        recency: hasLostWrites ? 'rolled-back' : 'current',
+        recency: leg.isOlderCopy ? 'older-copy' : hasLostWrites ? 'rolled-back' : 'current',
         adoption: 'none',
       };
     });
@@ -97,11 +99,16 @@ export class LegDecider {
     const finding = classifySuperblock(disk.name, metadata, lineage);
     const isTracked = metadata.kind === 'superblock' && lineage?.hasUnrecordedReAdd === false;
     const current = listCurrentLegs([{ path: disk.name, metadata }], store.identity.mirrorUuid);
+    const isOlder =
+      metadata.kind === 'superblock' &&
+      lineage !== null &&
+      isOlderCopy(metadata.superblock, lineage.lastUpdate);
     const facts: LegFacts = {
       ...this.examine(disk, isTracked ? metadata.superblock : undefined),
       superblock: typeof finding === 'string' ? finding : finding[0],
       isCurrentElsewhere: current.length > 0 ? 'yes' : 'no',
       state: 'inactive',
+      recency: isOlder ? 'older-copy' : 'current',
       bitmap: store.findFullResyncReason(leg, metadata) === null ? 'complete' : 'incomplete',
       exportData: 'kept',
     };

@@ -80,8 +80,8 @@ function checkAssembly(state: ModelState, counts: Counts, plan: typeof planAssem
       `assembly discarded incarnation ${lost.label} for ${assembly.authoritative.run}`,
     );
   // The model never restores a leg from an old image, and never completes a resync.
-  for (const { state: now, entry, onDisk, isRolledBack } of assembly.legs) {
-    if (isRolledBack) throw new Error('assembly wrongly reported a rolled-back leg');
+  for (const { state: now, entry, onDisk, isOlderCopy } of assembly.legs) {
+    if (isOlderCopy) throw new Error('assembly wrongly reported a rolled-back leg');
     if (entry.state === 'in-sync' && now !== 'in-sync')
       throw new Error(`a crash alone has made leg ${entry.slot} ${now}`);
     if (now !== 'in-sync' || onDisk === null) continue;
