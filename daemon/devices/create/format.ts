@@ -24,6 +24,7 @@ import { decideNewLegs } from '../../legs/inspect/new-legs.ts';
 import { computeMarginSectors } from '../../legs/margin.ts';
 import { eraseLegMetadata, formatLegs } from '../../legs/metadata-io.ts';
 import type { OpenLegs } from '../../legs/open-legs.ts';
+import { requirePrivateLeg } from '../../legs/private-legs.ts';
 import {
   getExtendableFile,
   legTooSmallError,
@@ -238,6 +239,7 @@ async function formatWritableMirror(creation: Creation, isEmpty: boolean): Promi
     const plan = planPlainImages(request, origin, afterZeroing(decided));
     dryRunBuild({ definition, legs, plan }, creation.context);
   }
+  for (const path of overwritten) await requirePrivateLeg(legs, path);
   await legs.takeOver();
   const unerased = await eraseOldContent(creation, spec);
   for (const device of blocks.values()) {

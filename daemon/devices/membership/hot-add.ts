@@ -37,6 +37,7 @@ import {
 import { sightDisk } from '../../legs/find-disk.ts';
 import { withdrawChecksums, writeNewLabel, eraseLegMetadata } from '../../legs/metadata-io.ts';
 import { preallocateLegs } from '../../legs/preallocate.ts';
+import { requirePrivateLeg, restrictLegFiles } from '../../legs/private-legs.ts';
 import { extendForMetadata } from '../../legs/reserve-metadata.ts';
 import { RemoteLeg } from '../../nbd/remote/leg.ts';
 import type { DetachedRemoteState, LegInfo } from '../../engine/running-device/rpc-legs.ts';
@@ -208,6 +209,8 @@ export class LegHotAdder {
     const isNewDevice = leg === null || validated.isReplacement === true;
     const command = isNewDevice ? formatCommand(this.context.name, request, leg ?? replaces) : null;
     await runner.call('check-leg', { leg, replaces, device, command });
+    if (isNewDevice) await requirePrivateLeg(currentLegs, path);
+    else await restrictLegFiles(currentLegs, [path]);
     // The record has to list a new leg, so try it before anything on the leg is erased.
     if (leg === null) await this.context.recordWriter.commit();
     if (this.context.preallocates && validated.kind !== 'bitmap-resync')

@@ -20,6 +20,7 @@ import { findDisk } from '../../legs/find-disk.ts';
 import { restoreInactiveStamps } from '../../legs/inspect/write-stamps.ts';
 import { checkNoDuplicateLegs } from '../../legs/names.ts';
 import { OpenLegs } from '../../legs/open-legs.ts';
+import { restrictLegFiles } from '../../legs/private-legs.ts';
 import { LegTimeouts } from '../../legs/timeouts.ts';
 import { createWriter } from '../../legs/writer.ts';
 import { describeError } from '../../host/os/system-error.ts';
@@ -183,6 +184,7 @@ export async function activateDevice(
       log,
     );
   await legs.allowWrites();
+  await restrictLegFiles(legs);
 
   const { predecessor } = activation;
   if (predecessor !== undefined) {
