@@ -28,6 +28,7 @@ interface AssembleOptions extends LegFlags {
   name?: string;
   scan?: boolean;
   adopt?: string;
+  degraded?: boolean;
   /** Skips legs that are damaged or belong to another mirror, instead of failing. */
   force?: boolean;
   /** False with `--no-memory-limit`. */
@@ -50,7 +51,8 @@ export function addAssemble(program: Command): void {
         after "dmio remove", after moving the legs to another host, or when the paths of the legs have
         changed.
 
-        The legs may be given in any order. If some are missing, the mirror starts degraded. The command
+        The legs may be given in any order. Name every leg that was in sync, because a host that has no
+        record of the mirror cannot tell whether an absent leg has newer data. The command also
         refuses to start the mirror if all of the given legs are known to be stale, or if they have
         diverged (split brain).
 
@@ -74,8 +76,12 @@ export function addAssemble(program: Command): void {
       'device and NBD export name (default: the name stored in the metadata)',
     )
     .option(
+      '--degraded',
+      'start although an in-sync leg is absent, like mdadm --run; gives up any writes that only that leg has',
+    )
+    .option(
       '--force',
-      'skip legs that are damaged or do not belong to the mirror, instead of failing; implies --no-memory-limit',
+      'skip legs that are damaged or do not belong to the mirror, instead of failing; implies --degraded and --no-memory-limit',
     )
     .option(
       '--adopt <LEG>',
@@ -90,7 +96,7 @@ export function addAssemble(program: Command): void {
     command,
     'dmio assemble /srv/a.img /srv/b.img',
     'dmio assemble --scan',
-    'dmio assemble /srv/b.img --name rescue',
+    'dmio assemble /srv/b.img --degraded --name rescue',
   );
   command.action(async (legArgs: string[] | undefined, options: AssembleOptions) => {
     const context = new CommandContext(command);
@@ -119,6 +125,7 @@ function assemble(
     legs,
     name: options.name,
     force: options.force,
+    degraded: options.degraded,
     adopt: options.adopt,
     limitsMemory: options.memoryLimit ? undefined : false,
     epoch: options.epoch,

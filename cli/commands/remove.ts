@@ -124,7 +124,9 @@ function listRestoreArgs(device: DeviceStatus): readonly string[] | null {
     ...listLostOptions(device.options, legs, paths),
   ];
   if (leg !== undefined) return ['create', name, '--linear', leg, ...size, ...options];
-  if (metadata === 'internal') return ['assemble', ...paths, ...options];
+  // The superblocks of a read-only mirror may still list the other legs as in sync.
+  const degraded = readOnly && legs.length < device.legs.length ? ['--degraded'] : [];
+  if (metadata === 'internal') return ['assemble', ...paths, ...options, ...degraded];
   // This version cannot start a writable mirror without superblocks.
   if (!readOnly) return null;
   // Without superblocks, only the first leg is read unless the legs are declared identical.

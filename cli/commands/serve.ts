@@ -25,6 +25,7 @@ interface DeviceFlags {
   size?: number;
   assumeClean?: boolean;
   force?: boolean;
+  degraded?: boolean;
   readOnly?: boolean;
 }
 
@@ -93,6 +94,7 @@ function addDeviceFlags(command: Command): void {
       'with --create, neither zero nor copy the legs; use this only if they are already identical',
     )
     .option('--force', 'with --create, overwrite legs that contain data but belong to no mirror')
+    .option('--degraded', 'start a mirror although an in-sync leg is absent, as in "dmio assemble"')
     .option('--read-only', 'export the device read-only, and never write to the legs')
     .option('--name <NAME>', 'NBD export name', 'data');
 }
@@ -131,5 +133,6 @@ function toServedDevice(flags: DeviceFlags) {
     force,
     readOnly,
     mayCreate: create,
+    degraded: flags.degraded,
   };
 }

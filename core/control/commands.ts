@@ -242,6 +242,8 @@ const COMMANDS = {
       name: z.string().optional(),
       /** Skips legs that are damaged or do not belong to the mirror, instead of failing. */
       force: z.boolean().optional(),
+      /** Starts a mirror that this host has no record of although an in-sync leg is absent. */
+      degraded: z.boolean().optional(),
       /** The leg whose content becomes the mirror's. All other legs get a full resync. */
       adopt: z.string().optional(),
       /** If false, accepts metadata however much memory it needs. */

@@ -90,7 +90,7 @@ const PROBLEMS = {
       advise(
         message,
         'To keep the data of one leg',
-        shell`dmio remove ${name} && dmio assemble LEG`,
+        shell`dmio remove ${name} && dmio assemble LEG --degraded`,
       ),
   },
   /** Only the start knows which legs can be adopted, so its error brings the advice along. */
@@ -123,7 +123,7 @@ const PROBLEMS = {
         stale === undefined || !canAssemble
           ? 'the data is lost, and must be restored from a backup'
           : `the current data is lost. Restore a backup or, if ${stale} still works, continue from its ` +
-            `older data with "${shell`dmio remove ${name}; dmio assemble ${stale}`}"`;
+            `older data with "${shell`dmio remove ${name}; dmio assemble ${stale} --degraded`}"`;
       return advise(
         `${detail}. Check the connection and the free space of ${legs.join(' and ') || 'the legs'}. ` +
           `The device recovers automatically once a current leg works again${moved}. Otherwise, ${fallback}`,

@@ -20,6 +20,8 @@ export type Refusal =
    * not.
    */
   | { readonly code: 'split-brain'; readonly legs: readonly string[] }
+  /** This host has no record of the mirror, and these in-sync legs are absent. The command needs `--degraded`. */
+  | { readonly code: 'absent-legs'; readonly legs: readonly string[] }
   /** None of the available legs is in sync. */
   | { readonly code: 'only-stale-legs'; readonly legs: readonly string[] }
   /**

@@ -26,8 +26,9 @@ import { readRemovedSuperblock } from '../legs/metadata-io.ts';
 import { createNodeLoop } from '../host/os/timing.ts';
 import { openLegReadOnly } from '../legs/open-leg.ts';
 
-/** The arguments of `create`, and whether a new mirror and missing leg files may be created. */
-export type ServedDevice = CommandArgs<'create'> & { readonly mayCreate: boolean };
+/** The arguments of `create`, one of `assemble`, and whether a new mirror and missing leg files may be created. */
+export type ServedDevice = CommandArgs<'create'> &
+  Pick<CommandArgs<'assemble'>, 'degraded'> & { readonly mayCreate: boolean };
 
 interface ExaminedLeg {
   readonly path: string;
@@ -38,7 +39,11 @@ interface ExaminedLeg {
  * Returns the `create` or `assemble` request for the device. Only reads the legs.
  * @throws ControlError if a leg cannot be examined, or if the legs suit neither command
  */
-export async function chooseCommand({ mayCreate, ...args }: ServedDevice): Promise<ControlRequest> {
+export async function chooseCommand({
+  mayCreate,
+  degraded,
+  ...args
+}: ServedDevice): Promise<ControlRequest> {
   const { name, mirror, linear, readOnly, sizeBytes } = args;
   const create = { id: 0, command: 'create', args } as const;
   if (mirror === undefined) {
@@ -60,7 +65,7 @@ export async function chooseCommand({ mayCreate, ...args }: ServedDevice): Promi
   }
   const superblocks = requireOneMirror(legs, firstMarked);
   if (sizeBytes !== undefined) checkSize(sizeBytes, superblocks);
-  return { id: 0, command: 'assemble', args: { legs: mirror, name, readOnly } };
+  return { id: 0, command: 'assemble', args: { legs: mirror, name, readOnly, degraded } };
 }
 
 async function checkLegExists(path: string): Promise<void> {
@@ -109,7 +114,7 @@ function requireOneMirror(
     throw new ControlError(
       'would-lose-data',
       `leg ${firstMarked.path} belongs to a mirror, but ${leg.path} ${problem}. To start the mirror ` +
-        'without that leg, omit it',
+        'without that leg, omit it and add --degraded',
     );
   });
 }
@@ -120,7 +125,7 @@ function requireSuperblock({ path, metadata }: ExaminedLeg): Superblock {
   if (metadata.kind === 'superblock') return metadata.superblock;
   throw new ControlError(
     'would-lose-data',
-    `cannot use leg ${path}: ${metadata.reason}. To start the mirror without that leg, omit it. ${formatReuseHint(path)}`,
+    `cannot use leg ${path}: ${metadata.reason}. To start the mirror without that leg, omit it and add --degraded. ${formatReuseHint(path)}`,
   );
 }
 

@@ -407,7 +407,8 @@ export class LocalVolume implements protocol.Ports {
     // dmiod refuses legs that have a superblock from an earlier attempt.
     if (mayCreate && (await ignoreCode('would-lose-data', create(false))) !== undefined) return;
     try {
-      await daemon.call('assemble', { ...common, legs });
+      // The volume's status records which legs are current.
+      await daemon.call('assemble', { ...common, legs, degraded: true });
     } catch (error) {
       // An interrupted `create` can leave superblocks on only some legs.
       const isIncomplete = hasCode(error, 'would-lose-data') || hasCode(error, 'bad-leg');

@@ -79,7 +79,8 @@
  *
  * The module sees only the legs that are present, which has two consequences. An outdated leg that
  * is assembled alone can look current (example 1); the rollback check (rollback-guard.ts in
- * ../superblock) catches this only on a host that has seen the newer superblock. Also, two branches
+ * ../superblock) catches this only on a host that has seen the newer superblock, and any other host
+ * starts such a leg only at the operator's request. Also, two branches
  * without a common leg can be refused as a split brain even though one of them never acknowledged a
  * write, because no superblock proves that.
  *

@@ -139,7 +139,7 @@ async function planReadOnlyRestart(
   throw new ControlError(
     'would-lose-data',
     `no leg that was in sync is available. Connect ${sources.map(({ path }) => path).join(' or ')}. To ` +
-      `read the present legs anyway, run: dmio remove ${shellQuote(record.name)} && dmio assemble --read-only LEG...`,
+      `read the present legs anyway, run: dmio remove ${shellQuote(record.name)} && dmio assemble --read-only --degraded LEG...`,
   );
 }
 

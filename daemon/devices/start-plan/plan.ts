@@ -409,7 +409,7 @@ function checkNotRolledBack(
     throw new ControlError(
       'would-lose-data',
       `${problem}. The current data is on ${absent.map(({ path }) => path).join(' or ')}. To start from the outdated data ` +
-        'anyway, run: dmio remove NAME && dmio assemble LEG...',
+        'anyway, run: dmio remove NAME && dmio assemble LEG... --degraded',
       refusal,
     );
   }

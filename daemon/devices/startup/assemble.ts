@@ -67,6 +67,8 @@ export interface AssembleOptions extends AssembleOverrides {
    * Exclude legs that are damaged or do not belong to the mirror, instead of refusing to assemble.
    */
   readonly force: boolean;
+  /** Start even without a leg that may have newer data. See `checkHasAllSources`. */
+  readonly degraded?: boolean | undefined;
   /** The leg whose content becomes the mirror's, even if another program has changed it. */
   readonly adopt?: string | undefined;
   /** False to accept metadata however much memory it needs. */
@@ -156,17 +158,42 @@ function listUnexcusedLegs({
  * @throws ControlError with the error of the first other leg
  */
 function checkAbsentLegs(opened: OpenedMirror): void {
-  const { legs, plan } = opened;
-  const inactive = plan.legs.filter(
+  const inactive = opened.plan.legs.filter(
     ({ state, entry }) => state === 'missing' && !isActiveState(entry.state),
   );
   for (const [path, error] of listUnexcusedLegs(opened)) {
     if (inactive.some(({ entry }) => matchesLegName(entry.name, path))) continue;
-    if (isLegUri(path) && !legs.isReadOnly && resolvePeerLossPolicy(opened) !== 'continue')
-      continue;
+    if (waitsForLeg(opened, path)) continue;
     const hint = error.code === 'missing' ? '' : '. To assemble without it, use --force';
     throw openErrorToControlError(new OpenError(error.code, error.message + hint));
   }
+}
+
+/**
+ * Checks that a mirror of which this host has no record may start from the legs that are present. An absent
+ * in-sync leg may have continued alone, and nothing on the other legs would show that. Only the operator can
+ * accept this risk, unless the mirror suspends its I/O until the leg returns or is confirmed as fenced.
+ * @throws ControlError with code `would-lose-data`
+ */
+export function checkHasAllSources(opened: OpenedMirror): void {
+  const { legs, options } = opened;
+  if (options.degraded === true || options.force || options.adopt !== undefined) return;
+  const absent = matchAbsentLegs(opened.plan, [...legs.suspects.keys()])
+    .legs.filter(({ state, entry }) => state === 'missing' && entry.state === 'in-sync')
+    .map(({ path }) => path)
+    .filter((path) => !waitsForLeg(opened, path));
+  if (absent.length === 0) return;
+  throw new ControlError(
+    'would-lose-data',
+    `the mirror has in-sync legs that were not given or found, and that may have newer data: ${absent.join(', ')}. ` +
+      'Name them too. If they are lost, add --degraded, which gives up any writes that only they have',
+    { code: 'absent-legs', legs: absent },
+  );
+}
+
+/** Returns true if the mirror would suspend its I/O while the leg `path` is absent. */
+function waitsForLeg(opened: OpenedMirror, path: string): boolean {
+  return isLegUri(path) && !opened.legs.isReadOnly && resolvePeerLossPolicy(opened) !== 'continue';
 }
 
 /** Returns the value of `--on-peer-loss` with which the mirror would start. */

@@ -12,6 +12,7 @@ import {
   type AssembleResult,
   openMirror,
   assembleDevice,
+  checkHasAllSources,
   resolvePeerLossPolicy,
   type OpenedMirror,
 } from '../../devices/startup/assemble.ts';
@@ -85,6 +86,7 @@ async function assembleAndList(
     const known = manager.devices.findByMirror(mirrorUuid);
     const isVolume = paths.some(parsePeerUri) && options.readOnly !== true;
     const forwarding = known instanceof Device ? known.forwarding : null;
+    if (known === undefined || forwarding !== null) checkHasAllSources(opened);
     const writers = isVolume
       ? await surveyWriters(known?.name ?? mirrorName, mirrorUuid, forwarding)
       : [];
