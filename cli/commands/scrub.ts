@@ -187,9 +187,9 @@ async function scrubDevice(
   throw new ControlError('legs-differ', `${name}: ${advice}`);
 }
 
-function chooseRepair({ dryRun, repair, from }: ScrubOptions): ScrubStatus['repair'] {
+function chooseRepair({ dryRun, repair, from }: ScrubOptions): ScrubStatus['repair'] | undefined {
   if (dryRun === true) return 'none';
-  if (repair !== true) return 'checksums';
+  if (repair !== true) return undefined;
   return from === undefined ? 'majority' : 'from-leg';
 }
 

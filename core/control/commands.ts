@@ -346,8 +346,8 @@ const COMMANDS = {
       anew: z.boolean().optional(),
     },
     result: returns<ScrubReport>(),
-    requires: ({ action, repair = 'none' }) => {
-      if (repair !== 'none') return rule('repair', ACTIVE, MIRROR);
+    requires: ({ action, repair }) => {
+      if (repair === 'majority' || repair === 'from-leg') return rule('repair', ACTIVE, MIRROR);
       return rule('scrub', action === 'start' ? ACTIVE : RUNNING, ['mirror', 'read-only']);
     },
     isRelayed: ({ from }) => arePortable(from),

@@ -476,8 +476,7 @@ const PROBLEMS = {
           'To list it and repair what is possible',
         ] as const,
       }[evidence];
-      const scrub = shell`dmio scrub ${name}`;
-      return advise(message, action, evidence === 'checksums' ? scrub : `${scrub} --repair`);
+      return advise(message, action, shell`dmio scrub ${name} --repair`);
     },
   },
   /** The `copies` were resynced from another leg, and have no vote. */

@@ -101,7 +101,7 @@ Try these commands in another terminal, in this directory:
   # 2. Corrupt one leg. The checksums show which leg is right, so a scrub can repair the other.
   printf CORRUPT_ | dd of=var/tour/a.img conv=notrunc status=none
   head -n 1 var/tour/*.img
-  ./dmio scrub tour --repair
+  ./dmio scrub tour
   head -n 1 var/tour/*.img
 
   # 3. Fail that leg, and delete it. Then watch a slowed-down resync bring the data back.

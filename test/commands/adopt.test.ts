@@ -37,7 +37,7 @@ async function runPrintedCommand(): Promise<void> {
 async function expectHealthy(): Promise<void> {
   await waitForSync();
   expectEqualData(...LEGS);
-  await ok('scrub data');
+  await ok('scrub data --dry-run');
   expect(await status()).toMatchObject({ state: 'in-sync', badBlocks: [] });
 }
 

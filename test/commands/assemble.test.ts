@@ -71,7 +71,7 @@ describe('dmio assemble', () => {
     const legs = ['first', 'second', 'third'].map((name) => path(`${dir}/${name}`));
     await ok('create data --mirror', ...legs, '--size', '1MiB');
     await ok('remove data');
-    await ok('assemble', legs[0] ?? '');
+    await ok('assemble --degraded', legs[0] ?? '');
     expect((await status()).legs.map(({ leg }) => leg)).toEqual(legs);
     // Only the first leg was specified, so the paths of the other legs come from its metadata,
     // which is untrusted. The daemon does not use those legs until the operator confirms each path
@@ -86,7 +86,7 @@ describe('dmio assemble', () => {
     await ok('remove data');
     renameSync('b.img', 'elsewhere.img');
     renameSync('a.img', 'b.img');
-    await ok('assemble b.img');
+    await ok('assemble b.img --degraded');
     const hint = /the path of this leg is unknown\. To re-add it, run: dmio leg re-add data PATH/;
     expect(await ok('status data')).toContain('dmio leg re-add data PATH');
     await expectRefused(4, hint, 'leg re-add data 1 --create');
@@ -104,12 +104,12 @@ describe('dmio assemble', () => {
     await waitForSync();
     await ok('remove data');
 
-    await ok('assemble a.img');
+    await ok('assemble a.img --degraded');
     await write(3, 0, 1);
     await ok('remove data');
     // The superblock on b.img does not show that a.img has run alone, so b.img also starts alone,
     // as it would with md. After the next write, each leg has data that the other leg lacks.
-    await ok('assemble b.img');
+    await ok('assemble b.img --degraded');
     await write(4, 0, 1);
     await ok('remove data');
     const splitBrain =
@@ -119,7 +119,7 @@ describe('dmio assemble', () => {
     await expectError({ code: 'would-lose-data', refusal }, 'assemble a.img b.img --force');
 
     // To resolve the split brain, assemble one leg and fully resync the other.
-    await ok('assemble a.img');
+    await ok('assemble a.img --degraded');
     await expectPattern(3, 0, 1);
     // Assembling b.img under another name would run the same mirror twice.
     const running = /already running as device data\. .*dmio leg re-add data/;

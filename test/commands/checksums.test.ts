@@ -47,7 +47,7 @@ const getRepairedCounts = async (): Promise<number[]> =>
  * writes.
  */
 async function waitForChecksums(): Promise<void> {
-  await ok('scrub data');
+  await ok('scrub data --dry-run');
   await waitUntil(async () => (await ok('examine a.img')).includes('1 MiB of 16 MiB covered'));
 }
 
@@ -76,12 +76,12 @@ it('enables checksums on a running mirror, so that a scrub finds and repairs the
   await waitForChecksums();
   corruptBlock('b.img', 3);
 
-  const scrubResult = await dmio('scrub data');
+  const scrubResult = await dmio('scrub data --dry-run');
   expect(scrubResult.code).toBe(13);
   expect(stripDir(scrubResult.stdout)).toMatch(
     /sector 24 .*a\.img differs from b\.img; a\.img is correct/,
   );
-  expect((await dmio('--json scrub data --repair')).code).toBe(0);
+  expect((await dmio('--json scrub data')).code).toBe(0);
   expect(readLegData('a.img').equals(readLegData('b.img'))).toBe(true);
   expect(await getRepairedCounts()).toEqual([0, 1]);
   expect(await ok('status data')).toMatch(/b\.img +1 block repaired/);
@@ -142,7 +142,7 @@ it.each([
   expect((await dmio('status --check')).code).toBe(13);
   expect(await ok('status data')).toMatch(/^data is INCONSISTENT\.\s+Sectors 24-31 fail/);
   await write(7, 0, 1);
-  await ok('scrub data');
+  await ok('scrub data --dry-run');
   expect(await ok('status data')).toContain('checksums cover 100 % of the written data');
 });
 

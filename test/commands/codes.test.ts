@@ -63,7 +63,7 @@ it('distinguishes stale legs from a split brain', async () => {
   await waitForSync('apart');
   for (const leg of ['c.img', 'd.img']) {
     await ok('remove apart');
-    await ok('assemble', leg);
+    await ok('assemble --degraded', leg);
     await expectIo('apart', 'write -P 1 0 4k', 'flush');
   }
   await ok('remove apart');

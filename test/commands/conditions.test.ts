@@ -75,12 +75,12 @@ describe('a corrupt sector', () => {
   });
 
   it('is reported after a scrub has repaired it', async () => {
-    await ok('scrub data --repair');
+    await ok('scrub data');
     await expectLifecycle('leg-repaired');
   });
 
   it('is not reported again after the repair that the status has asked for', async () => {
-    await dmio('scrub data');
+    await dmio('scrub data --dry-run');
     await expectLifecycle('legs-differ', 13);
   });
 
@@ -350,7 +350,7 @@ it.each([{ sizeBytes: 32 * MIB }, { snapshotSpaceBytes: 8 * MIB }])(
 it('reports a split brain, which cannot be acknowledged', async () => {
   for (const leg of ['b.img', 'a.img']) {
     await ok('remove data');
-    await ok('assemble', leg);
+    await ok('assemble --degraded', leg);
     await write(8, 0, 1);
   }
   await expectRefused(5, /split brain/, 'leg re-add data b.img');
@@ -378,7 +378,7 @@ it('reports an overdue scrub while a third leg is away, until the other two are 
   writeFileSync('state/incidents/data.json', JSON.stringify({ sinceMs, incidents: [] }));
   await start();
   expect(await listCodes()).toContain('scrub-overdue');
-  await ok('scrub data');
+  await ok('scrub data --dry-run');
   expect(await listCodes()).not.toContain('scrub-overdue');
 });
 

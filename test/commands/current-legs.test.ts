@@ -25,7 +25,7 @@ beforeEach(async () => {
 afterEach(() => stop());
 
 /** Expects a refusal that leaves the leg `a` unchanged, and runs one of its two remedies. */
-async function expectRemedy(command: string, remedy: 'start' | 'erase'): Promise<void> {
+async function expectRemedy(command: string, remedy: 'start' | 'erase', flags = ''): Promise<void> {
   const before = readFileSync('a');
   const { code, stderr } = await dmio(command);
   expect(code).toBe(5);
@@ -34,7 +34,8 @@ async function expectRemedy(command: string, remedy: 'start' | 'erase'): Promise
     /run:\s+dmio (?<start>.*assemble.*)\. To .*run:\s+dmio (?<erase>.*zero-superblock.*)/.exec(
       stderr,
     );
-  for (const step of (found?.groups?.[remedy] ?? stderr).split(' && dmio ')) await ok(step);
+  const steps = `${found?.groups?.[remedy] ?? stderr} ${flags}`;
+  for (const step of steps.split(' && dmio ')) await ok(step);
 }
 
 it.each(['', '--force'])('leads from "create %s" to the existing mirror', async (flag) => {
@@ -67,7 +68,11 @@ describe('with a new mirror of the same name', () => {
     async (remedy) => {
       await ok('leg fail data d');
       copyFileSync('a', 'd');
-      await expectRemedy('leg re-add data d --force', remedy);
+      await expectRemedy(
+        'leg re-add data d --force',
+        remedy,
+        remedy === 'start' ? '--degraded' : '',
+      );
       if (remedy === 'erase') await waitForSync();
       expect(readFileSync('d')[0]).toBe(remedy === 'erase' ? 0 : 7);
     },

@@ -153,7 +153,7 @@ describe('a leg whose holder cannot be identified', () => {
     await stop();
     renameSync(path('state'), path('own-state'));
     await start();
-    await ok('assemble a.img');
+    await ok('assemble a.img --degraded');
     // A read waits for the first superblock update. The daemon needs no write to be detected.
     await expectPattern(7, 0, 1);
     await kill();
@@ -274,6 +274,6 @@ describe('plain disks without checksums', () => {
     for (const i of written) await ok(`leg re-add data ${i}`);
     await waitForSync();
     await expectPattern(7, 0, 1);
-    await ok('scrub data');
+    await ok('scrub data --dry-run');
   });
 });

@@ -70,7 +70,7 @@ describe('disks that are enlarged while the host is off', () => {
   async function expectEqualLegs(): Promise<void> {
     await waitForSync();
     await expectPattern(7, 0, 1);
-    await ok('scrub data');
+    await ok('scrub data --dry-run');
   }
 
   it('start without a resync, and can be resized', async () => {

@@ -21,7 +21,7 @@ import {
   readLegData,
 } from '../support/daemon/in-process.ts';
 
-it('overwrites a file that appears at the path of a missing leg only on a manual re-add', async () => {
+it('overwrites a file that appears at the path of a missing leg only on a forced re-add', async () => {
   await start('re-add-delay = 0.1\n');
   await ok('create data --size 8M', '--mirror', 'a.img', 'b.img');
   await stop();
@@ -48,7 +48,7 @@ it('overwrites a file that appears at the path of a missing leg only on a manual
   await ok('leg fail data b.img');
   renameSync('theirs.img', 'b.img');
   truncateSync('b.img', 16 * MIB);
-  await ok('leg re-add data b.img');
+  await ok('leg re-add data b.img --force');
   await waitForSync();
 });
 

@@ -85,10 +85,7 @@ describe('a device record that is older than the superblocks', () => {
     renameSync('b.old', 'b.img');
     renameSync('backup', 'state/devices/data.json');
     await start();
-    expect(await legStates()).toEqual([
-      expect.stringMatching(/^b.img (stale|resyncing|in-sync)/),
-      'c.img in-sync',
-    ]);
+    expect(await legStates()).toEqual(['b.img missing', 'c.img in-sync']);
     await expectPattern(2, 0, 1);
   });
 });

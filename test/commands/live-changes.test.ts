@@ -78,7 +78,7 @@ const COMMANDS: Record<
       await create('--checksums', 'off');
       await write(7, 0, 1);
       await ok('set data --checksums on');
-      await ok('scrub data');
+      await ok('scrub data --dry-run');
       await write(8, 1, 1);
       await stop();
       expect(await ok('verify a.img')).toContain('2 MiB of 16 MiB');

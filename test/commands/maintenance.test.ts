@@ -79,14 +79,14 @@ describe('scrub', () => {
     overwrite('c', 10 * 512, 'y'.repeat(3 * 512));
     overwrite('a', 2 ** 24 - 1, 'z');
     const result = await scrub();
-    expect(result).toMatchObject({ state: 'done', repair: 'none', mismatchedSectors: 5 });
+    expect(result).toMatchObject({ state: 'done', repair: 'checksums', mismatchedSectors: 5 });
     expect(result.mismatches).toEqual([
       // Each group lists the numbers of the legs that agree with each other.
       { sector: 9, sectors: 1, groups: [[0, 2], [1]], repaired: false },
       { sector: 10, sectors: 3, groups: [[0, 1], [2]], repaired: false },
       { sector: 32767, sectors: 1, groups: [[1, 2], [0]], repaired: false },
     ]);
-    // A scrub without --repair changes no data, and its result appears in the status.
+    // Without checksums, a scrub without --repair changes no data, and its result appears in the status.
     expect(readLegData('b')[5000]).toBe('x'.charCodeAt(0));
     expect(await ok('status data')).toMatch(/scrub +done, 3 mismatches in 5 sectors/);
 
@@ -106,7 +106,7 @@ describe('scrub', () => {
     expect(mismatchResult.code).toBe(13);
     expect(await dmio('scrub data')).toEqual(mismatchResult);
     expect(mismatchResult.stdout).toMatch(
-      /done, 1 mismatch in 1 sector: .*\n {2}sector 8 .* correct copy unknown\n/,
+      /done, 1 mismatch in 1 sector, 1 sector not repaired: .*\n {2}sector 8 .* correct copy unknown\n/,
     );
     expect(mismatchResult.stderr).toMatch(
       /^dmio: data: the legs differ in 512 B, .*you trust, run: dmio scrub data --repair --from LEG\n$/,

@@ -48,7 +48,7 @@ describe.each(['assemble a.img b.img', 'create data --mirror a.img b.img'])(
       await ok('status data --check');
       await kill();
       await start();
-      await ok('scrub data');
+      await ok('scrub data --dry-run');
       await ok('status data --check');
       await expectPattern(7, 0, 8);
       await ok('remove data');

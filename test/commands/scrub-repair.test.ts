@@ -51,7 +51,7 @@ it('repairs with checksums that have not been written to the legs yet', async ()
   await create('--checksums', 'off');
   await write(7, 0, 1);
   await ok('set data --checksums on');
-  await ok('scrub data');
+  await ok('scrub data --dry-run');
   overwrite('a.img', 0, 'x');
   expect(stripDir(await ok('scrub data --repair'))).toContain('b.img is correct, repaired');
   expect(readBytes(0)).toEqual([7, 7]);
@@ -126,3 +126,15 @@ it('does not pass if no leg can read a sector, even with --accept-data-loss', as
   expect((await status()).badBlocks).toEqual([{ firstSector: 8, sectors: 8 }]);
   await stop();
 });
+
+it.each(['scrub data', 'scrub --due'])(
+  '"%s" repairs what a dry run has only reported',
+  async (command) => {
+    await startCorruptMirror();
+    expect((await dmio('scrub data --dry-run')).code).toBe(13);
+    expect([...readBytes(0), ...readBytes(8192)]).toEqual([CHANGED, 7, 7, CHANGED]);
+    expect(await ok(command)).toContain('2 mismatches in 2 sectors, all repaired');
+    expect([...readBytes(0), ...readBytes(8192)]).toEqual([7, 7, 7, 7]);
+    expect(await ok('scrub --due')).toBe('');
+  },
+);

@@ -60,7 +60,7 @@ describe('a degraded mirror of 16 MiB with a store of 8 MiB', () => {
     await waitForSync();
     const { sizeBytes, snapshots } = await status();
     expect([sizeBytes, snapshots?.storeBytes]).toEqual([16 * MIB, storeBytes]);
-    await ok('scrub data');
+    await ok('scrub data --dry-run');
     await ok('leg remove data a');
     await expectIo('data', 'read -P 2 0 1M', 'read -P 1 1M 15M');
   });
@@ -133,7 +133,7 @@ it('finds no corruption after it has grown into the space of a removed store', a
   await ok('resize data --snapshot-space 0');
   await ok('resize data');
   await expectIo('data', 'write -P 1 5124k 4k', 'read -P 0 5M 4k', 'read -P 0 6M 1M');
-  await ok('scrub data');
+  await ok('scrub data --dry-run');
 });
 
 describe('a new mirror on disks', () => {

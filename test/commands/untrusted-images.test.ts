@@ -41,14 +41,14 @@ it('replaces C0, DEL, C1 and bidirectional controls in the names of an image', a
   writeCraftedImage('a.img', makeSuperblock(0, { mirrorName }));
   await start();
   expect(await ok('examine a.img')).toContain('a?b?c?d?e?f?g');
-  await ok('assemble a.img');
+  await ok('assemble a.img --degraded');
   expect(await ok('ls')).toContain('a?b?c?d?e?f?g');
 });
 
 it('quotes a name from an image in suggested commands', async () => {
   writeCraftedImage('a.img', makeSuperblock(0, { mirrorName: SHELL_NAME }));
   await start();
-  await ok('assemble a.img');
+  await ok('assemble a.img --degraded');
   await ok('suspend', SHELL_NAME);
   const quoted = shellQuote(SHELL_NAME);
   expect(runSync(path('.'), 'sh', '-c', `printf %s ${quoted}`).stdout).toBe(SHELL_NAME);

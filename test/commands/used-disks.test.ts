@@ -57,7 +57,7 @@ async function expectErased(args: string, offsetBytes = 0): Promise<void> {
         .equals(zeros),
     ).toBe(true);
   await expectIo('data', 'write -P 1 4k 4k', 'read -P 0 8k 1M');
-  await ok('scrub data');
+  await ok('scrub data --dry-run');
 }
 
 describe('used legs', () => {
@@ -181,7 +181,7 @@ describe('used disks', () => {
     await once(spawn('qemu-io', ['-f', 'raw', '-d', 'unmap', ...commands, uri]), 'close');
     for (const file of ['a', 'b']) expect(statSync(file).blocks * 512).toBeLessThan(4 * MIB);
     await expectIo('data', 'read -P 1 0 512', 'read -P 0 512 15M');
-    await ok('scrub data');
+    await ok('scrub data --dry-run');
     await ok('snapshot create data@1');
     await ok('replicate', uri, 'copy', '--mirror', 'c', '--snapshot-space', '4M');
     expect(statSync('c').blocks * 512).toBeLessThan(10 * MIB);

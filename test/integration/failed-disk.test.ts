@@ -137,7 +137,7 @@ describe('an unusable leg on a server', () => {
 
     it('still refuses an epoch below that of its owner', async () => {
       const faulty = await createWithFaultyLeg('pread');
-      await b.call('assemble', { legs: legs.slice(1), epoch: 5 });
+      await b.call('assemble', { legs: legs.slice(1), epoch: 5, degraded: true });
       faulty.injectFault();
       await expect(a.call('assemble', { legs, epoch: 3 })).rejects.toMatchObject({
         code: 'taken-over',

@@ -79,7 +79,7 @@ async function expectZeroingToFinish(...legs: readonly string[]): Promise<void> 
   for (const leg of legs) await serve(leg);
   await start();
   await waitUntil(async () => (await status()).zeroing === undefined);
-  await ok('scrub data');
+  await ok('scrub data --dry-run');
   await stop();
   expect(legs.map(hasZeroingFlag)).not.toContain(true);
   for (const leg of legs) expectOnlyFarBlock(readLegData(leg, SIZE_MIB * MIB));

@@ -77,7 +77,7 @@ describe('a mirror of two disks', () => {
     expect((await shell.run('dmio snapshot remove data@first')).stdout).toContain('held');
     const backup: unknown = JSON.parse(sandbox.ok('backup', 'data', 'backup', '--json'));
     expect(backup).toMatchObject({ readBytes: 64 * 1024 });
-    await shell.ok('dmio verify backup; dmio scrub data; dmio status --check');
+    await shell.ok('dmio verify backup; dmio scrub data --dry-run; dmio status --check');
   });
 
   /** Runs `rescue` on protected disks, checks that they are unchanged, and boots the host again. */
@@ -110,7 +110,7 @@ describe('a mirror of two disks', () => {
         await follow('Get the latest files after a crash');
         expect(await shell.ok('cat /mnt/new; umount /mnt')).toBe('new\n');
       });
-      await shell.ok('dmio wait data --in-sync; dmio scrub data; dmio status --check');
+      await shell.ok('dmio wait data --in-sync; dmio scrub data --dry-run; dmio status --check');
       expect(sandbox.ok('events', '--json')).not.toContain('leg-modified');
       expect(sandbox.ok('snapshot', 'ls')).toContain('first');
     },
@@ -135,7 +135,7 @@ describe('a mirror of two disks', () => {
     await shell.ok(`dmio remove data
       mount -o loop,offset=1M /dev/sdb /mnt; echo outside >/mnt/outside; umount /mnt`);
     await follow('Write to a disk without dmiod');
-    await shell.ok('dmio scrub data; cmp -i 1M -n 24M b.disk c.disk');
+    await shell.ok('dmio scrub data --dry-run; cmp -i 1M -n 24M b.disk c.disk');
     expect(await shell.ok(`debugfs -R 'cat outside' 'c.disk?offset=1048576'`)).toContain(
       'outside\n',
     );

@@ -187,7 +187,7 @@ it('takes over from a dead host with only the leg of the new host', async () => 
   const oracle = new WriteOracle(MIB);
   await a.write(oracle);
   await a.kill();
-  await b.ok(`assemble ${b.leg}`);
+  await b.ok(`assemble ${b.leg} --degraded`);
   await b.write(oracle);
   await a.start();
   expect((await a.status()).reason).toContain(`${b.leg} is owned by another host`);
@@ -406,7 +406,7 @@ it('does not restart on its local leg after a takeover, until it is assembled ag
   // Unflushed writes make the remote leg fail as soon as its connection is lost, so the local leg
   // records that failure before host a learns of the takeover.
   const writer = await a.startWriter(new WriteOracle(MIB));
-  await b.ok(`assemble ${b.leg}`);
+  await b.ok(`assemble ${b.leg} --degraded`);
   await pollUntil(async () => (await a.status()).cause?.code === 'taken-over');
   await writer.stop();
   await a.stop();
@@ -415,7 +415,7 @@ it('does not restart on its local leg after a takeover, until it is assembled ag
   expect((await a.dmio('resume data')).code).toBe(5);
 
   await b.ok('remove data');
-  await a.ok('assemble local.img');
+  await a.ok('assemble local.img --degraded');
   await a.stop();
   await a.start();
   // The released remote leg may already have been re-added.

@@ -37,7 +37,7 @@ import {
   chooseDeviceSectors,
 } from './spec.ts';
 import { planTrustedLegs } from '../start-plan/load.ts';
-import { planWritableMirror, planToSpec } from '../start-plan/plan.ts';
+import { checkNoAbsentSource, planWritableMirror, planToSpec } from '../start-plan/plan.ts';
 import { locateContent } from '../../legs/label.ts';
 
 export interface CreateResult {
@@ -156,9 +156,9 @@ async function adoptReadOnlyMirror({ request, legs, marked }: Creation): Promise
       );
   }
   const known = { mirrorUuid: null, record: null, searchesFormerEnds: true };
-  const plan = await planTrustedLegs('assemble', legs, null, () =>
-    planWritableMirror(legs.getBlockDevices(listSpecPaths(request)), known),
-  );
+  const read = () => planWritableMirror(legs.getBlockDevices(listSpecPaths(request)), known);
+  checkNoAbsentSource((await read()).legs, 'run: dmio assemble --read-only --degraded LEG...');
+  const plan = await planTrustedLegs('assemble', legs, null, read);
   return { spec: planToSpec(plan), plan };
 }
 

@@ -425,6 +425,24 @@ function checkNotRolledBack(
 }
 
 /**
+ * Throws if a leg that the superblocks list as in sync is absent. That leg may have continued alone, and
+ * without a device record, nothing would show that.
+ * @param override says how to start anyway
+ */
+export function checkNoAbsentSource(legs: readonly PlannedLeg[], override: string): void {
+  const absent = legs
+    .filter(({ state, entry }) => state === 'missing' && entry.state === 'in-sync')
+    .map(({ path }) => path);
+  if (absent.length === 0) return;
+  throw new ControlError(
+    'would-lose-data',
+    `the mirror also has ${absent.join(' and ')}, which may hold newer data. Connect and name every leg. ` +
+      `To start without the writes that only an absent leg has, ${override}`,
+    { code: 'absent-legs', legs: absent },
+  );
+}
+
+/**
  * Returns the path, state and flags of each leg. The path is where the leg was found, or else its
  * recorded path, or else the name in the superblock. An absent leg without a usable path gets the
  * placeholder `/missing/UUID`.

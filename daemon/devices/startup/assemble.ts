@@ -41,7 +41,7 @@ import {
 import type { DeviceContext } from '../context.ts';
 import type { Device } from '../device.ts';
 import { planNamedLegs, planTrustedLegs } from '../start-plan/load.ts';
-import { listExcludedInputs, planToSpec } from '../start-plan/plan.ts';
+import { checkNoAbsentSource, listExcludedInputs, planToSpec } from '../start-plan/plan.ts';
 import { activateDevice } from './activate.ts';
 import { checkNotOutdated } from './outdated-legs.ts';
 
@@ -67,7 +67,7 @@ export interface AssembleOptions extends AssembleOverrides {
    * Exclude legs that are damaged or do not belong to the mirror, instead of refusing to assemble.
    */
   readonly force: boolean;
-  /** Start even without a leg that may have newer data. See `checkHasAllSources`. */
+  /** Start even without a leg that may have newer data. See `checkUnrecordedStart`. */
   readonly degraded?: boolean | undefined;
   /** The leg whose content becomes the mirror's, even if another program has changed it. */
   readonly adopt?: string | undefined;
@@ -170,24 +170,17 @@ function checkAbsentLegs(opened: OpenedMirror): void {
 }
 
 /**
- * Checks that a mirror of which this host has no record may start from the legs that are present. An absent
- * in-sync leg may have continued alone, and nothing on the other legs would show that. Only the operator can
- * accept this risk, unless the mirror suspends its I/O until the leg returns or is confirmed as fenced.
+ * Checks that a mirror of which this host has no record may start from the legs that are present. Only the
+ * operator can do without an in-sync leg, unless the mirror waits until that leg returns or is fenced.
  * @throws ControlError with code `would-lose-data`
  */
-export function checkHasAllSources(opened: OpenedMirror): void {
-  const { legs, options } = opened;
+export function checkUnrecordedStart(opened: OpenedMirror): void {
+  const { legs, plan, options } = opened;
   if (options.degraded === true || options.force || options.adopt !== undefined) return;
-  const absent = matchAbsentLegs(opened.plan, [...legs.suspects.keys()])
-    .legs.filter(({ state, entry }) => state === 'missing' && entry.state === 'in-sync')
-    .map(({ path }) => path)
-    .filter((path) => !waitsForLeg(opened, path));
-  if (absent.length === 0) return;
-  throw new ControlError(
-    'would-lose-data',
-    `the mirror has in-sync legs that were not given or found, and that may have newer data: ${absent.join(', ')}. ` +
-      'Name them too. If they are lost, add --degraded, which gives up any writes that only they have',
-    { code: 'absent-legs', legs: absent },
+  const planned = matchAbsentLegs(plan, [...legs.suspects.keys()]).legs;
+  checkNoAbsentSource(
+    planned.filter(({ path }) => !waitsForLeg(opened, path)),
+    'add --degraded',
   );
 }
 

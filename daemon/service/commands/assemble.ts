@@ -12,7 +12,7 @@ import {
   type AssembleResult,
   openMirror,
   assembleDevice,
-  checkHasAllSources,
+  checkUnrecordedStart,
   resolvePeerLossPolicy,
   type OpenedMirror,
 } from '../../devices/startup/assemble.ts';
@@ -86,7 +86,6 @@ async function assembleAndList(
     const known = manager.devices.findByMirror(mirrorUuid);
     const isVolume = paths.some(parsePeerUri) && options.readOnly !== true;
     const forwarding = known instanceof Device ? known.forwarding : null;
-    if (known === undefined || forwarding !== null) checkHasAllSources(opened);
     const writers = isVolume
       ? await surveyWriters(known?.name ?? mirrorName, mirrorUuid, forwarding)
       : [];
@@ -98,6 +97,7 @@ async function assembleAndList(
       mirrorName,
       requestedName,
     );
+    if ((record?.mirror ?? null) === null) checkUnrecordedStart(opened);
     const isManaged =
       options.epoch !== undefined && resolvePeerLossPolicy(opened) === 'wait-for-fence';
     if (record === null && !isManaged)
@@ -250,6 +250,7 @@ async function replaceForwarder(
       `device ${name} forwards to this mirror. To replace it, omit --name and --read-only`,
     );
   }
+  checkUnrecordedStart(opened);
   const options = mergeOptions(
     listPortableOptions(forwarder.definition.options),
     opened.options.options ?? {},

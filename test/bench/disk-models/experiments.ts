@@ -197,7 +197,7 @@ export function listExperiments(kind: DiskKind): readonly Experiment[] {
       steps: [
         {
           workload: 'rebuild',
-          before: `${DMIO} assemble /dev/nbd0`,
+          before: `${DMIO} assemble /dev/nbd0 --degraded`,
           run: `${DMIO} leg add data /dev/nbd1`,
           after: dmiodStop,
         },

@@ -77,8 +77,8 @@ async function injectCorruption({ prng, corruptLeg }: Scenario): Promise<readonl
 
 /**
  * Creates and fills a mirror, waits until its checksums are on disk, and corrupts one leg. Then
- * checks that a scrub exits with 13 (corruption found), reports exactly the corrupted blocks, and
- * names the other leg as correct. Finally checks that a repair leaves the original data on both
+ * checks that a dry run exits with 13 (corruption found), reports exactly the corrupted blocks, and
+ * names the other leg as correct. Finally checks that a scrub leaves the original data on both
  * legs.
  */
 async function expectCorruptionRepaired(scenario: Scenario): Promise<void> {
@@ -97,7 +97,7 @@ async function expectCorruptionRepaired(scenario: Scenario): Promise<void> {
 
   const expected = readLegData(goodLeg, BYTES);
   const blocks = await injectCorruption(scenario);
-  const result = await dmio(`--json scrub ${name}`);
+  const result = await dmio(`--json scrub ${name} --dry-run`);
   const { mismatches = [] } = (JSON.parse(result.stdout) as ScrubReport).scrub ?? {};
   const goodIndex = goodLeg.endsWith('a') ? 0 : 1;
   expect(result.code).toBe(13);
@@ -105,7 +105,7 @@ async function expectCorruptionRepaired(scenario: Scenario): Promise<void> {
   const reportedBlocks = mismatches.map(({ sector }) => Math.floor(sector / 8));
   expect([...new Set(reportedBlocks)]).toEqual(blocks);
 
-  await ok(`scrub ${name} --repair`);
+  await ok(`scrub ${name}`);
   for (const leg of [goodLeg, corruptLeg])
     expect(readLegData(leg, BYTES).equals(expected)).toBe(true);
 }

@@ -244,7 +244,7 @@ describe('a disk that the daemon has given up', () => {
     const [a] = await createOnDisks();
     await ok('remove data');
     reuse(a);
-    await expectRefused(5, /was changed outside dmiod/, 'assemble', a);
+    await expectRefused(5, /was changed outside dmiod/, 'assemble --degraded', a);
   });
 });
 
@@ -271,7 +271,7 @@ describe('a reused disk', () => {
     expect(readHead(image).equals(content)).toBe(true);
     await ok(`leg re-add data ${index} --force`);
     await waitForSync();
-    await ok('scrub data');
+    await ok('scrub data --dry-run');
   }
 
   it('is left out of an assembly', async () => {

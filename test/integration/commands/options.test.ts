@@ -177,7 +177,7 @@ const CASES: { readonly [K in OptionKey]: OptionCase<K> } = {
       await write(1, 0, 4);
       // Without the limit, the scrub takes a few milliseconds.
       const startMs = performance.now();
-      await ok('scrub data');
+      await ok('scrub data --dry-run');
       expect(performance.now() - startMs).toBeGreaterThan(200);
     },
   },
@@ -387,7 +387,7 @@ describe('dmio assemble', () => {
   it('does not write to the legs with --read-only, also after a restart', async () => {
     await ok('remove data');
     const before = readFileSync('a.img');
-    await ok('assemble a.img --read-only');
+    await ok('assemble a.img --read-only --degraded');
     await restart();
     await expectPattern(7, 0, 1);
     expect(await runIo('data', 'write -P 1 0 4k')).toEqual(['write -P 1 0 4k: 1']);

@@ -35,7 +35,7 @@ async function expectSnapshots(): Promise<void> {
 async function expectIdenticalLegs(): Promise<void> {
   await waitForSync();
   expect(readLegData('a.img', 4 * MIB).equals(readLegData('b.img', 4 * MIB))).toBe(true);
-  await ok('scrub data');
+  await ok('scrub data --dry-run');
 }
 
 function startHost(host: string) {
@@ -151,7 +151,7 @@ describe('the disks that 1.0.0-rc.3 has labeled', () => {
       await ok('assemble', ...disks);
       await expectIo('data', ...CONTENT);
       await expectSnapshots();
-      await ok('scrub data');
+      await ok('scrub data --dry-run');
     } finally {
       await stop();
       runProgram('losetup', '--detach', ...disks);

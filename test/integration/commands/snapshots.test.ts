@@ -151,7 +151,7 @@ describeOnEachEngine((engine) => {
     await ok('leg replace data a.img c.img --create');
     await waitUntil(async () => (await status()).legs.length === 2);
     await ok('remove data');
-    await ok('assemble c.img');
+    await ok('assemble c.img --degraded');
     expect((await status()).sizeBytes).toBe(DEVICE_BYTES);
     await expectSnapshotIntact();
   });
@@ -704,7 +704,7 @@ describe('with the default engine', () => {
     await createWithSnapshot();
     await restart();
     overwrite('a.img', 65_536, 'corrupt');
-    await dmio('scrub data');
+    await dmio('scrub data --dry-run');
     await ok('snapshot rollback data@mon');
     await expectIo('data@mon', 'read -P 1 0 2M');
   });

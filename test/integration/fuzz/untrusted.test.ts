@@ -104,7 +104,7 @@ it('examines, verifies and assembles images with crafted superblocks, bitmaps an
     writeRandomAreas(prng, file, superblock);
     await runChecked(stats, 'examine', file, ...prng.pick([[], ['--json']]));
     await runChecked(stats, 'verify', file);
-    if (!(await runChecked(stats, 'assemble', file))) return;
+    if (!(await runChecked(stats, 'assemble', file, '--degraded'))) return;
     await runChecked(stats, 'status', ...prng.pick([['--verbose'], ['--json']]));
     const { devices } = JSON.parse((await dmio('ls --json')).stdout) as {
       devices: { name: string }[];

@@ -63,7 +63,7 @@ it('arm64 serves a mirror, trims above 4 GiB, and leaves legs that this machine 
     expect(await runDmio(...create)).toMatchObject({ code: 0 });
     const writes = ['write -P 0xab 1M 1M', 'write -P 0xcd 4097M 2M', 'flush', 'discard 4097M 1M'];
     expect(runQemuIo(...writes, 'flush', ...checks)).toBe(0);
-    expect(await runDmio('scrub', 'data')).toMatchObject({ code: 0 });
+    expect(await runDmio('scrub', 'data', '--dry-run')).toMatchObject({ code: 0 });
     expect(await runDmio('status', '--check')).toMatchObject({ code: 0 });
   } finally {
     await daemon.stop();
@@ -72,7 +72,7 @@ it('arm64 serves a mirror, trims above 4 GiB, and leaves legs that this machine 
   await startDaemon(dir);
   expect(dmio(dir, 'wait', 'data', '--in-sync')).toMatchObject({ code: 0 });
   expect(runQemuIo(...checks)).toBe(0);
-  expect(dmio(dir, 'scrub', 'data')).toMatchObject({ code: 0 });
+  expect(dmio(dir, 'scrub', 'data', '--dry-run')).toMatchObject({ code: 0 });
   expect(dmio(dir, 'status', '--check')).toMatchObject({ code: 0 });
 });
 

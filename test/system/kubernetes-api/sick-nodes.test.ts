@@ -231,7 +231,7 @@ describe('a sick node', () => {
     const dir = createTempDir();
     const daemon = await startDaemon(dir);
     const options = { onPeerLoss: 'continue' } as const;
-    await call(join(dir, 'control.sock'), 'assemble', { legs: [file], options });
+    await call(join(dir, 'control.sock'), 'assemble', { legs: [file], options, degraded: true });
     const uri = `nbd+unix:///split?socket=${dir}/nbd.sock`;
     await runOrThrow('qemu-io', ['-f', 'raw', '-c', 'write -P 3 0 1M', uri]);
     await daemon.stop('SIGTERM');

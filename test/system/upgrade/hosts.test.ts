@@ -74,7 +74,7 @@ it('upgrades and downgrades one host, with its snapshots, its backups and an old
     await a.ok('verify backup');
   }
   expect((await a.read('data@before')).equals(before)).toBe(true);
-  await a.ok('scrub data');
+  expect(await a.ok('scrub data')).toContain('no mismatches');
 });
 
 it.each(['serving', 'forwarding'])('upgrades a pair, starting with the %s host', async (role) => {
@@ -94,5 +94,5 @@ it.each(['serving', 'forwarding'])('upgrades a pair, starting with the %s host',
     await host.ok('remove more --delete-legs');
   }
   await underLoad(install(second, CURRENT));
-  await (await waitForServer([a, b])).ok('scrub data');
+  expect(await (await waitForServer([a, b])).ok('scrub data')).toContain('no mismatches');
 });

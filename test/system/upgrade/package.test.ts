@@ -65,7 +65,7 @@ describeSteps('the Debian package', () => new Guest('upgrade', { legBytes: 256 *
           hash_snapshot > /run/hash-after; cmp /run/hash /run/hash-after
           umount /mnt; e2fsck -fn /dev/nbd0
           mount /dev/nbd0 /mnt; cmp /usr/bin/perl /mnt/perl; umount /mnt
-          dmio scrub data
+          dmio scrub data | grep "no mismatches"
           dmesg > /run/dmesg; fails grep -i 'i/o error' /run/dmesg`,
     },
     {
@@ -78,7 +78,7 @@ describeSteps('the Debian package', () => new Guest('upgrade', { legBytes: 256 *
           tr -s ' \\n' ' ' < /run/status | grep -o '/dev/ubd[bc] has the required features 0x00000040, which'
           fails dmio create new --mirror /dev/ubdb /dev/ubdc --force
           md5sum --check /run/disks
-          install dmiod ${VERSION}; dmio wait data --in-sync; dmio scrub data`,
+          install dmiod ${VERSION}; dmio wait data --in-sync; dmio scrub data --dry-run`,
     },
   ],
   check: (console) => {

@@ -84,7 +84,7 @@ const HOT_REMOVAL: readonly Step[] = [
       shows both 'I/O on the attached device has failed'; recovers both
       verify byid during; verify plain during
       fsfreeze --unfreeze /srv/idle; verify idle; store idle after; verify idle after
-      dmio scrub plain`,
+      dmio scrub plain --dry-run`,
   },
   {
     name: 'recovers a filesystem that lost both disks, as the manual says',
@@ -123,7 +123,7 @@ const REUSE: readonly Step[] = [
       shows gone 'ubdh contains other data'
       mount /dev/ubdh1 /mnt; cmp /mnt/precious /usr/bin/dash; umount /mnt
       suggested gone 'contains other data'
-      shows gone HEALTHY; dmio scrub gone
+      shows gone HEALTHY; dmio scrub gone --dry-run
       dmio attach gone; mount /dev/dmiod/gone /srv/gone; verify gone`,
   },
   {
@@ -258,7 +258,7 @@ const THIRD_BOOT: readonly Step[] = [
       [ -s /run/emergency ]; verify late; store late degraded
       refused 10 dmio status late --check
       losetup --find /root/late2; shows late HEALTHY
-      dmio scrub late; verify late degraded`,
+      dmio scrub late --dry-run; verify late degraded`,
   },
 ];
 

@@ -211,7 +211,7 @@ const SCENARIOS: Readonly<Record<string, Scenario>> = {
     finish: {
       name: 'has discarded the outside modification',
       script: `
-        dmio scrub alone
+        dmio scrub alone --dry-run
         dmio attach alone --read-only; mount -o ro /dev/dmiod/alone /mnt; [ ! -e /mnt/stray ]; umount /mnt`,
     },
   },

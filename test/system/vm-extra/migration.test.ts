@@ -23,7 +23,7 @@ it('moves a filesystem from md to dmiod, and keeps its sector size', async () =>
     [ $(findmnt -no SOURCE /srv/data) -ef /dev/dmiod/data ]
     [ $(blockdev --getss /dev/dmiod/data) = 512 ]
     cmp /srv/data/perl /usr/bin/perl
-    dmio scrub data; in_sync
+    dmio scrub data --dry-run; in_sync
     fails grep 'Array UUID' <(mdadm --examine /dev/sd[bc])
 
     echo LVM IN A PARTITION

@@ -12,7 +12,7 @@ const USE_DAEMON = `
   cmp /run/copy "$(dmio attach new)"
   dmio detach new
   systemctl reload dmiod
-  dmio scrub new
+  dmio scrub new --dry-run
   dmio remove new --delete-legs`;
 
 it('keeps serving a busy filesystem while Node.js is replaced, and restarts with the new one', async () => {

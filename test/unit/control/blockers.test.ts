@@ -84,5 +84,5 @@ it('offers to continue from the stale leg, and not from the leg that has just di
       makeLegStatus(1, { leg: '/stale', state: 'failed' }),
     ],
   });
-  expect(conditions[0]?.message).toContain('"dmio remove data; dmio assemble /stale"');
+  expect(conditions[0]?.message).toContain('"dmio remove data; dmio assemble /stale --degraded"');
 });

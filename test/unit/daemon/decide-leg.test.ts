@@ -136,6 +136,13 @@ describe('for all purposes and facts', () => {
     );
   });
 
+  it('the daemon by itself never writes to an older copy of a leg', () => {
+    expectAll(
+      (one) => isAutomatic(one) && isUsed(one),
+      ({ facts }) => facts.recency === 'current' || facts.recency === 'rolled-back',
+    );
+  });
+
   it('a time alone never stops a mirror', () => {
     expectAll(
       ({ verdict }) => 'reason' in verdict && verdict.reason === 'modified-source',
@@ -243,7 +250,10 @@ const EXAMPLES: readonly (readonly [string, LegPurpose, LegFacts, string])[] = [
   ['an adopted leg', START, { ...WRITTEN, adoption: 'this-leg' }, 'adopt'],
   ['a held leg with a newer superblock', START, { state: 'contested', holder: 'running' }, 'refuse in-use'],
   ['an untouched leg', reAdd('automatic'), RETURNED, 'bitmap-resync'],
-  ['an old image of the leg', reAdd('automatic'), { ...RETURNED, bitmap: 'incomplete' }, 'full-resync'],
+  ['a clone at a start', START, { ...RETURNED, recency: 'older-copy' }, 'leave-out older-copy'],
+  ['a clone', reAdd('automatic'), { ...RETURNED, recency: 'older-copy' }, 'refuse older-copy'],
+  ['a clone, for an operator', reAdd('operator'), { ...RETURNED, recency: 'older-copy', bitmap: 'incomplete' }, 'full-resync'],
+  ['a leg that the bitmaps no longer cover', reAdd('automatic'), { ...RETURNED, bitmap: 'incomplete' }, 'full-resync'],
   ['a mounted leg', reAdd('automatic'), { ...RETURNED, head: 'modified' }, 'refuse modified'],
   ['a mounted leg, for an operator', reAdd('operator'), { ...RETURNED, head: 'modified' }, 'full-resync'],
   ['a wiped label', reAdd('operator'), { ...RETURNED, label: 'overwritten' }, 'refuse has-data'],

@@ -68,7 +68,7 @@ describe('a mirror whose creation was interrupted by a crash', () => {
       message: expect.stringMatching(/first belongs to mirror other/) as string,
     };
     await expect(create('other', [first, blank])).rejects.toMatchObject(expectedError);
-    await runCommand(host.manager, 'assemble', { legs: [first], name: 'other' });
+    await runCommand(host.manager, 'assemble', { legs: [first], name: 'other', degraded: true });
     await host.remove('other');
     await expect(create('other', [first, second])).rejects.toMatchObject(expectedError);
   });

@@ -55,7 +55,7 @@ it('does not open a path that only a superblock names until the operator confirm
   await create();
   await host.remove('data');
   writeFileSync(legs[1], FOREIGN_BYTES);
-  await runCommand(host.manager, 'assemble', { legs: [legs[0]] });
+  await runCommand(host.manager, 'assemble', { legs: [legs[0]], degraded: true });
   for (let i = 0; i < 2; i += 1) {
     const status = await host.getStatus('data');
     expect(status.legs[1]).toMatchObject({

@@ -93,7 +93,7 @@ describe('a mirror with a leg that was missing at the last stop', () => {
   it('starts degraded if that leg was since assembled alone on another host', async () => {
     await writeWithoutLegB();
     const otherHost = createDeviceManager();
-    await runCommand(otherHost, 'assemble', { legs: [b], name: 'rescue' });
+    await runCommand(otherHost, 'assemble', { legs: [b], name: 'rescue', degraded: true });
     await write(otherHost.devices.getRunning('rescue'));
     await otherHost.stopAll(0);
     await expectDegradedStart(/modified while it was out .*run: dmio leg re-add m .*b --force/);

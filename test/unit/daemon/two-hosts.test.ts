@@ -15,7 +15,7 @@ it('refuses a leg that another host used alone while this host used the other le
   // enough that its generation exceeds any that the first host has seen.
   const otherHost = createDeviceManager();
   for (let i = 0; i < 3; i += 1) {
-    await runCommand(otherHost, 'assemble', { legs: [a], name: 'data' });
+    await runCommand(otherHost, 'assemble', { legs: [a], name: 'data', degraded: true });
     await runCommand(otherHost, 'remove', { name: 'data' });
   }
 

@@ -143,7 +143,7 @@ describe('a superblock', () => {
     expect(decode(new Uint8Array(SUPERBLOCK_BYTES + 512))).toEqual({ kind: 'none' });
   });
 
-  it.each(['none', 'majority', { fromSlot: 63 }] as const)(
+  it.each(['none', 'checksums', 'majority', { fromSlot: 63 }] as const)(
     'stores a scrub checkpoint with repair mode %j, and drops one that is out of range',
     (repair) => {
       const counts = { mismatchedSectors: 2 ** 40, repairedSectors: 3, unreadableSectors: 4 };
