@@ -27,7 +27,7 @@ import {
 } from '../support/daemon/in-process.ts';
 
 beforeEach(async () => {
-  await start('re-add-delay = 0.05');
+  await start('re-add-delay = 0.1');
   await create();
   await write(1, 0, 1);
 });

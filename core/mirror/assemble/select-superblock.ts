@@ -120,7 +120,7 @@
  *
  *     leg   update  generation  history  leg table
  *     A     R1/11   6                    A in-sync, B in-sync, C failed
- *     B, C  R2/11   6           R1/10    A missing (last update R1/9), B in-sync, C in-sync
+ *     B, C  R2/11   6           R1/10    A missing (last update R1/10), B in-sync, C in-sync
  *
  * The counters are equal and neither superblock knows the other, but this is not a split brain.
  * R1/11 had to reach B in order to commit, and B went from R1/10 directly to R2 (case b). R2/11 is
@@ -131,8 +131,8 @@
  * Legs A and B are in sync at R1/10. Each leg is then activated alone, on a different host.
  *
  *     leg  update  generation  history  leg table
- *     A    R2/14   8           R1/10    A in-sync, B missing (last update R1/9)
- *     B    R3/12   6           R1/10    A missing (last update R1/9), B in-sync
+ *     A    R2/14   8           R1/10    A in-sync, B missing (last update R1/10)
+ *     B    R3/12   6           R1/10    A missing (last update R1/10), B in-sync
  *
  * Neither superblock knows the other, and each leg could acknowledge writes without the other leg.
  * Assembly is refused with `isSplitBrain`, although A has the higher counters.
@@ -683,11 +683,14 @@ function buildAssembly(
     const leg = probed.find(({ superblock }) => superblock.legUuid === entry.uuid);
     const deviceSectors =
       leg === undefined ? 0 : chooseDeviceSectors(inputs[leg.input], leg, authoritative);
-    if (leg === undefined || deviceSectors === 0) {
-      return planMissingLeg(entry, getLastStoredUpdate(entry, selected));
-    }
+    const lastStored = getLastStoredUpdate(entry, selected);
+    if (leg === undefined || deviceSectors === 0) return planMissingLeg(entry, lastStored);
     const relation = classifyLeg(leg.superblock, entry, selected, discarded.includes(leg), inputs);
-    return { ...planPresentLeg(entry, leg, selected, relation), deviceSectors };
+    return {
+      ...planPresentLeg(entry, leg, selected, relation),
+      deviceSectors,
+      isOlderCopy: isOlderCopy(inputs[leg.input]?.metadata, lastStored),
+    };
   });
   const excluded = inputs.flatMap(({ metadata }, input) => {
     if (legs.some((plan) => plan.input === input)) return [];
@@ -774,7 +777,7 @@ function planPresentLeg(
   { input, superblock, copy }: ProbedSuperblock,
   selected: ProbedSuperblock,
   relation: Relation,
-): Omit<LegPlan, 'deviceSectors'> {
+): Omit<LegPlan, 'deviceSectors' | 'isOlderCopy'> {
   const authoritative = selected.superblock;
   const isInactive = !isActiveState(entry.state);
   // Keep an inactive leg stale if it was failed manually, because only the operator may re-add such
@@ -821,7 +824,6 @@ function planPresentLeg(
     state,
     canResyncFromBitmap,
     hasKnownHistory,
-    isOlderCopy: isOlderCopy(superblock, getLastStoredUpdate(entry, selected)),
     lastUpdate,
     entry,
     onDisk,

@@ -121,8 +121,9 @@ export function toLegMetadata(copies: SuperblockCopies): LegMetadata {
   const [copy, other] =
     newer === copies.a ? (['a', copies.b] as const) : (['b', copies.a] as const);
   const { superblock } = newer;
-  const isConfirmed = other.kind === 'valid' && isSameAttempt(other.superblock, superblock);
-  return { kind: 'superblock', superblock, copy, isConfirmed };
+  const found = { kind: 'superblock', superblock, copy } as const;
+  if (other.kind !== 'valid') return { ...found, isConfirmed: false, isOnlyCopy: true };
+  return { ...found, isConfirmed: isSameAttempt(other.superblock, superblock) };
 }
 
 export interface LegCandidate {

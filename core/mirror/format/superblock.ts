@@ -886,6 +886,8 @@ export type LegMetadata =
        * first.
        */
       readonly isConfirmed?: boolean;
+      /** Set if the other copy is unreadable or invalid. That copy may have held a newer update. */
+      readonly isOnlyCopy?: true;
     }
   /** The device has no dmiod superblock. */
   | { readonly kind: 'none' }

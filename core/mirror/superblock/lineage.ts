@@ -11,6 +11,7 @@ import {
   findLegEntry,
   descendsFrom,
   type LegEntry,
+  type LegMetadata,
   type UpdateId,
   type Superblock,
 } from '../format/superblock.ts';
@@ -77,11 +78,13 @@ export function buildLineage(
 }
 
 /**
- * Returns true if `found` predates `lastStored`, an update that the leg is known to have stored. No crash
- * can cause that, because updates are written with FUA, and sequence numbers grow across incarnations.
+ * Returns true if both superblock copies of a leg predate `lastStored`, an update that the leg is known to have
+ * stored. No crash can cause that, because updates are written with FUA, and sequence numbers grow across
+ * incarnations. A single copy proves nothing, because a bad sector may hide the newer one.
  */
-export function isOlderCopy(found: UpdateId, lastStored: UpdateId): boolean {
-  return found.sequence < lastStored.sequence;
+export function isOlderCopy(found: LegMetadata | undefined, lastStored: UpdateId): boolean {
+  if (found?.kind !== 'superblock' || found.isOnlyCopy === true) return false;
+  return found.superblock.sequence < lastStored.sequence;
 }
 
 /**

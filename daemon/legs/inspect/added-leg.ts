@@ -124,8 +124,7 @@ export async function decideReturningLeg(
     label: () => checkLabel(legs, path),
     stamp: () => classifyStamp(legs.devices.get(path), [stamp ?? []].flat(), stamp, superblock),
     state: () => 'inactive',
-    recency: () =>
-      superblock && isOlderCopy(superblock, history.lastUpdate) ? 'older-copy' : 'current',
+    recency: () => (isOlderCopy(onDisk, history.lastUpdate) ? 'older-copy' : 'current'),
     bitmap: async () =>
       (await mirror.isBitmapComplete(former.leg, onDisk)) ? 'complete' : 'incomplete',
     exportData: () => (hasLostData ? 'lost' : 'kept'),

@@ -54,13 +54,15 @@ export class LegDecider {
     );
     const facts = present.map((leg): LegFacts => {
       const { state, entry, canResyncFromBitmap, onDisk, disk } = leg;
+      // A scenario that restores an image stands for an operator who also agrees to its resync.
+      const isOlder = leg.isOlderCopy && !disk.medium.wasRestored;
       const hasLostWrites =
         !assembly.authoritative.clean && hasLostBitmapWrite(entry.slot, bitmap.sequenceBySlot);
       return {
         ...this.examine(disk, onDisk?.superblock),
         state: state === 'in-sync' || state === 'resyncing' ? state : 'inactive',
         bitmap: canResyncFromBitmap ? 'complete' : 'incomplete',
-        recency: leg.isOlderCopy ? 'older-copy' : hasLostWrites ? 'rolled-back' : 'current',
+        recency: isOlder ? 'older-copy' : hasLostWrites ? 'rolled-back' : 'current',
         adoption: 'none',
       };
     });
@@ -99,10 +101,7 @@ export class LegDecider {
     const finding = classifySuperblock(disk.name, metadata, lineage);
     const isTracked = metadata.kind === 'superblock' && lineage?.hasUnrecordedReAdd === false;
     const current = listCurrentLegs([{ path: disk.name, metadata }], store.identity.mirrorUuid);
-    const isOlder =
-      metadata.kind === 'superblock' &&
-      lineage !== null &&
-      isOlderCopy(metadata.superblock, lineage.lastUpdate);
+    const isOlder = lineage !== null && isOlderCopy(metadata, lineage.lastUpdate);
     const facts: LegFacts = {
       ...this.examine(disk, isTracked ? metadata.superblock : undefined),
       superblock: typeof finding === 'string' ? finding : finding[0],

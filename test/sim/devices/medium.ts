@@ -52,6 +52,8 @@ export class Medium {
   wasTamperedWith = false;
   /** The same for the sectors from `watchFrom` on. */
   wasMetadataTamperedWith = false;
+  /** True once `restoreImage` has rolled the disk back. */
+  wasRestored = false;
 
   constructor(sectors: number, blockSectors: number, fill: SectorValue) {
     this.sectors = sectors;
@@ -127,6 +129,7 @@ export class Medium {
 
   /** Replaces the whole content with `image` and empties the cache. */
   restoreImage(image: Uint32Array): void {
+    this.wasRestored = true;
     this.countTampering(Infinity);
     this.versions.clear();
     this.lostBlocks.clear();

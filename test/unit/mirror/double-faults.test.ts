@@ -109,7 +109,7 @@ it('resumes a scrub that was interrupted by a stop without skipping a partly che
   for (let region = 1; region <= 10; region += 1) b.bytes[(region * regionSectors - 1) * 512] = 9;
   const first = startMirror(legs, { regionSectors });
   b.stall();
-  expect(first.scrub.start('none', true)).toBeNull();
+  expect(first.scrub.start('checksums', true)).toBeNull();
   runUntilIdle(loop);
   const checkpoints: ReturnType<typeof first.scrub.getCheckpoint>[] = [];
   first.lifecycle.stop(() => checkpoints.push(first.scrub.getCheckpoint()));
@@ -118,7 +118,7 @@ it('resumes a scrub that was interrupted by a stop without skipping a partly che
   runUntilIdle(loop);
   expect(checkpoints).toEqual([expect.anything()]);
   const next = startMirror(legs, { regionSectors, scrubCheckpoint: at(checkpoints, 0) });
-  expect(next.scrub.start('none', false)).toBeNull();
+  expect(next.scrub.start('checksums', false)).toBeNull();
   advanceSeconds(20);
   expect(next.scrub.status()).toMatchObject({ state: 'done', mismatchedSectors: 10 });
 });

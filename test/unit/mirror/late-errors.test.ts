@@ -46,7 +46,7 @@ it('repairs two legs that report different sectors of one scrub request late', (
   addBadSectors(a, 5);
   addBadSectors(b, 50);
   a.stall();
-  mirror.scrub.start('none', true);
+  mirror.scrub.start('checksums', true);
   advanceSeconds(7);
   a.release();
   advanceSeconds(5);
@@ -55,6 +55,15 @@ it('repairs two legs that report different sectors of one scrub request late', (
     mismatchedSectors: 0,
     rewrittenSectors: 2,
   });
+});
+
+it('only reports an unreadable sector in a dry run', () => {
+  const { a, mirror, advanceSeconds } = startFaultyFixture();
+  addBadSectors(a, 5);
+  mirror.scrub.start('none', true);
+  advanceSeconds(1);
+  expect(mirror.scrub.status()).toMatchObject({ state: 'done', unreadableSectors: 1 });
+  expect(mirror.scrub.status()).not.toHaveProperty('rewrittenSectors');
 });
 
 it.each(['before', 'after'])(

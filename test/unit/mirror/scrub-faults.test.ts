@@ -39,10 +39,10 @@ it('keeps the good copy if a flush fails on all legs during a repair', () => {
 it('remembers earlier mismatches after a scrub that skipped their region', () => {
   const fixture = createFixture();
   const { scrub, legs } = fixture.mirror;
-  scrub.start('none', true);
+  scrub.start('checksums', true);
   fixture.drain();
   editable(at(legs, 1).outOfSync).setRange(3, 3);
-  scrub.start('none', true);
+  scrub.start('checksums', true);
   fixture.drain();
   expect(scrub.status()).toMatchObject({
     state: 'done',
@@ -62,7 +62,7 @@ it('ejects a leg that has become a different export, instead of rewriting its bl
       fixture.loop.defer(bio);
     }
   };
-  fixture.mirror.scrub.start('none', true);
+  fixture.mirror.scrub.start('checksums', true);
   fixture.advanceTime(1000);
   expect(fixture.states()).toBe('in-sync failed');
   expect(fixture.countDataSectors(1, REQ_OP.WRITE)).toBe(0);

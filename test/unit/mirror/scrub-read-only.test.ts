@@ -18,7 +18,7 @@ it('finishes the scrub of a read-only mirror that has an unreadable leg', () => 
   const dirtyLog = { store: null, states: Uint8Array.of(REGION_STATE.CLEAN), zeroed: false };
   const mirror = createMirror([createLeg('a'), unreadable], { clock, dirtyLog });
   mirror.start();
-  expect(mirror.scrub.start('none', true)).toBeNull();
+  expect(mirror.scrub.start('checksums', true)).toBeNull();
   for (let i = 0; i < 10; i += 1) {
     runUntilIdle(loop);
     clock.advance(100);

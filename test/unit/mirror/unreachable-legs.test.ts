@@ -78,7 +78,7 @@ describe('a mirror whose legs are all unreachable', () => {
   it('finishes a scrub without retrying each block or ejecting a leg', () => {
     const { a, b, mirror, advanceSeconds, states } = startFaultyFixture();
     const [counter] = [disconnect(a), disconnect(b)];
-    mirror.scrub.start('none', true);
+    mirror.scrub.start('checksums', true);
     advanceSeconds(10);
     expect(mirror.scrub.status()).toMatchObject({ state: 'done' });
     expect(counter.attempts).toBeLessThan(100);
