@@ -54,8 +54,9 @@ export class LegDecider {
     );
     const facts = present.map((leg): LegFacts => {
       const { state, entry, canResyncFromBitmap, onDisk, disk } = leg;
-      // A scenario that restores an image stands for an operator who also agrees to its resync.
-      const isOlder = leg.isOlderCopy && !disk.medium.wasRestored;
+      // A scenario that restores an image stands for an operator who also agrees to its resync. A leg
+      // with write errors can really go back too: a start has seen a superblock that was only in its cache.
+      const isOlder = leg.isOlderCopy && !disk.medium.wasRestored && entry.errors.write === 0;
       const hasLostWrites =
         !assembly.authoritative.clean && hasLostBitmapWrite(entry.slot, bitmap.sequenceBySlot);
       return {
