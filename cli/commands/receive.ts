@@ -90,7 +90,7 @@ export function addRestore(program: Command): void {
   addCreationFlags(command)
     .option(
       '--force',
-      'overwrite the device even if snapshots must be dropped to make space; with --mirror, overwrite used legs',
+      'overwrite the device even if that drops the snapshots that dmiod has taken itself; with --mirror, overwrite used legs',
     )
     .option(
       '--accept-data-loss',

@@ -1,8 +1,9 @@
 // `dmio snapshot mount` and `unmount`. cli/local/mount does the work, and needs no daemon for an image.
 
 import type { Command } from 'commander';
+import { ignore } from '../../core/base/expected-errors.ts';
 import { formatBytes } from '../../core/base/units.ts';
-import { ControlError, getErrorMessage } from '../../core/control/error.ts';
+import { ControlError, getErrorMessage, isControlError } from '../../core/control/error.ts';
 import { splitSnapshotName } from '../../core/control/name.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
@@ -26,8 +27,8 @@ export function addSnapshotMount(parent: Command): void {
         several filesystems in partitions or LVM volumes, each gets a subdirectory. This requires root,
         and only root can enter the mount. Symbolic links in the mount are not followed.
 
-        A mounted snapshot is never dropped. If the snapshot store fills up meanwhile, writes to the
-        device fail, so unmount the snapshot when you are done.
+        A full snapshot store never drops a mounted snapshot, even after a reboot. Writes to the device
+        fail instead, so unmount the snapshot when you are done.
       `),
     )
     .argument('<NAME@SNAPSHOT|IMAGE>', 'the snapshot, or the path of a raw image')
@@ -46,11 +47,16 @@ export function addSnapshotMount(parent: Command): void {
     // A half-built overlay would keep the snapshot busy without appearing as a mount, so the first
     // signal lets the command finish or clean up.
     for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP']) process.once(signal, () => undefined);
+    const exportNames = typeof copy === 'string' ? [] : [copy.exportName];
+    for (const exportName of exportNames) await recordMount(context, exportName, true);
     const report = await mountCopy(copy, directory, (nbd) => detach(context, nbd)).catch(
-      explain(`mount ${source} at ${directory}`),
+      async (error: unknown) => {
+        await recordUnmounts(context, exportNames);
+        return explain(`mount ${source} at ${directory}`)(error);
+      },
     );
     const lines = report.mounts.map(({ path, type }) => `mounted ${type} at ${path}`);
-    if (!isImage) lines.push(...(await describeWriteLimit(context, device, snapshot, directory)));
+    if (!isImage) lines.push(...(await describeWriteLimit(context, device, directory)));
     context.print({ source, ...report }, lines);
     context.printWarnings(report.warnings);
   });
@@ -66,10 +72,12 @@ export function addSnapshotUnmount(parent: Command): void {
   withExample(command, 'dmio snapshot unmount /mnt/old');
   command.action(async (directory: string) => {
     const context = new CommandContext(command);
-    const { unmountCopy } = await loadMounts();
+    const { unmountCopy, listMountedExports } = await loadMounts();
+    const exportNames = listMountedExports();
     await unmountCopy(directory, (nbd) => detach(context, nbd)).catch(
       explain(`unmount ${directory}`),
     );
+    await recordUnmounts(context, exportNames);
     context.print({ unmounted: directory }, [`unmounted ${directory}`]);
   });
 }
@@ -96,27 +104,38 @@ export async function explainMounted(
   throw new ControlError('busy', `cannot remove ${target.name}@${name}: ${reason}`);
 }
 
-/** Says how much clients can write to the device before the mounted snapshots have filled the store. */
+/** Has the store record durably whether the snapshot `DEVICE@ID` is mounted. A read-only device drops nothing. */
+async function recordMount(context: CommandContext, exportName: string, isHeld: boolean) {
+  const { device: name, snapshot } = splitSnapshotName(exportName);
+  await context
+    .call('snapshot-hold', { name, snapshot: snapshot ?? '', isHeld, forMount: true })
+    .catch(ignore(['unsupported']));
+}
+
+/** Ends the protection of those exports that are no longer mounted. After a failure, the protection remains. */
+async function recordUnmounts(context: CommandContext, exportNames: readonly string[]) {
+  const mounted = (await loadMounts()).listMountedExports();
+  for (const exportName of exportNames.filter((one) => !mounted.includes(one)))
+    await recordMount(context, exportName, false).catch(ignore(isControlError));
+}
+
+/** Says how much clients can write to the device before the snapshots that are never dropped have filled the store. */
 async function describeWriteLimit(
   context: CommandContext,
   name: string,
-  ref: string,
   directory: string,
 ): Promise<string[]> {
   const [status] = (await context.call('status', { name })).devices;
   const [store] = (await context.call('snapshot-ls', { name })).devices;
-  const mounts = status?.snapshots?.mounts ?? [];
-  const snapshots = store?.checkpoints.filter(({ kind }) => kind === 'snapshot') ?? [];
-  const own = snapshots.find((entry) => [entry.id, entry.name].includes(ref));
-  if (store === undefined || !mounts.some(({ snapshot }) => snapshot === own?.name))
-    return [`warning: the daemon does not see this mount, so a full store can drop ${name}@${ref}`];
-  // A full store drops the older snapshots. The later ones can share their space with a mounted one.
-  const kept = snapshots.slice(snapshots.findIndex((entry) => entry.name === mounts[0]?.snapshot));
+  if (store === undefined) return [];
+  const snapshots = store.checkpoints.filter(({ kind }) => kind === 'snapshot');
+  // A later snapshot can share its space with one that is never dropped.
+  const kept = snapshots.slice(snapshots.findIndex(({ droppableAs }) => droppableAs === undefined));
   const freeBytes = kept.reduce((left, { usedBytes }) => left - usedBytes, store.capacityBytes);
   const canGrow = status?.spareBytes === undefined && store.limitBytes > store.storeBytes;
   return [
-    `Until the unmount, about ${formatBytes(freeBytes)} can be written to ${name}${canGrow ? ', and more if its snapshot store can grow' : ''}.`,
-    `Beyond that, writes fail, because ${name}@${ref} is not dropped while it is mounted.`,
+    `About ${formatBytes(freeBytes)} can be written to ${name}${canGrow ? ', and more if its snapshot store can grow' : ''}.`,
+    'Beyond that, writes fail, because a mounted snapshot is never dropped.',
     'To get more back than that, copy it to another disk, or use "dmio snapshot rollback".',
     'cp may not notice failed writes, so sync, and check "dmio status" before the unmount.',
     `When you are done, run: dmio snapshot unmount ${shellQuote(directory)}`,

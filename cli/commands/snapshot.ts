@@ -51,8 +51,8 @@ export function addSnapshot(program: Command): void {
         Manage the snapshots of a mirror. The snapshot "mon" of the device "data" is the read-only NBD
         export data@mon, which can also be attached and mounted. Before a block is overwritten, its old
         content is copied to a snapshot store inside the mirror. If the store fills up and cannot
-        grow, writes continue and snapshots are dropped: first those with a label, and held ones last.
-        A snapshot that "dmio snapshot mount" has mounted is never dropped, and writes fail instead.
+        grow, dmiod drops the snapshots that it has taken itself, beginning with those under a --keep
+        option. Manual, held and mounted snapshots are never dropped, and writes fail instead.
 
         A removed snapshot leaves a bookmark, which keeps no data but still records which blocks have
         changed since then.
@@ -306,8 +306,8 @@ const HOLD_COMMANDS = {
   hold: {
     summary: 'protect a snapshot from removal',
     description: `
-      Hold a snapshot, so that neither "dmio snapshot remove", nor a --keep option, nor a restore or
-      replication removes it. If clients fill the store, held snapshots are dropped last.
+      Hold a snapshot, so that no command and no --keep option destroys it, even with --force. If
+      clients fill the store, their writes fail.
     `,
   },
   release: {

@@ -413,7 +413,7 @@ export function getCheckpointActions(
     label: 'Hold',
     title: `Hold the snapshot ${name}?`,
     description:
-      'No command or schedule can remove a held snapshot. If the snapshot space fills up, held snapshots are dropped last.',
+      'No command or schedule can remove a held snapshot. If the snapshot space fills up, writes to the device fail.',
     buildCommand: () => ({ name: 'snapshot hold', operands }),
   };
   const release: Action = {

@@ -13,6 +13,13 @@ export const NEARLY_FULL = 0.8;
 /** Why the layer gave up snapshots without being asked to. */
 export type SnapshotDropCause = 'store-full' | 'store-damaged' | 'store-io-error';
 
+/**
+ * Why dmiod takes a snapshot itself, in the order in which a full store drops such snapshots: for a
+ * retention policy, for a running backup, or to undo a restore or replication.
+ */
+export const SNAPSHOT_PURPOSES = ['policy', 'backup', 'undo'] as const;
+export type SnapshotPurpose = (typeof SNAPSHOT_PURPOSES)[number];
+
 export interface CheckpointIdentity {
   /** A lowercase UUID. Checkpoints with the same ID stand for the same content, on any device. */
   readonly id: string;
@@ -33,6 +40,10 @@ export interface Checkpoint extends CheckpointIdentity {
   readonly sectors: number;
   /** True for a snapshot that neither a command nor retention may remove. */
   readonly isHeld: boolean;
+  /** Absent unless dmiod has taken the snapshot itself. Only such a snapshot is ever dropped. */
+  readonly purpose?: SnapshotPurpose | undefined;
+  /** True from a mount of a snapshot with a purpose until its unmount, even across a reboot. */
+  readonly isMounted?: boolean | undefined;
   /** Set on a bookmark that was a snapshot until the layer had to drop it, until that is acknowledged. */
   readonly dropCause: SnapshotDropCause | null;
 }
@@ -57,6 +68,12 @@ interface CheckpointStatus extends Checkpoint {
    * The space of the chunks for which this is the newest snapshot that needs them, or 0 for a
    * bookmark. The figures add up to the used space, and removing the oldest snapshot frees its own.
    */
+  readonly usedBytes: number;
+}
+
+/** A snapshot that is never dropped, with the space for which it is the newest such snapshot. */
+export interface KeptSnapshot {
+  readonly name: string;
   readonly usedBytes: number;
 }
 
@@ -96,7 +113,6 @@ export type SnapshotEvent =
       readonly id: string;
       readonly name: string;
       readonly cause: SnapshotDropCause;
-      readonly wasHeld: boolean;
     }
   /** All snapshots and all bookmarks are gone, so the next backup cannot be incremental. */
   | { readonly kind: 'checkpoints-dropped'; readonly cause: 'store-damaged' | 'store-io-error' }
@@ -105,6 +121,8 @@ export type SnapshotEvent =
       readonly kind: 'snapshot-store-nearly-full';
       readonly usedBytes: number;
       readonly capacityBytes: number;
+      /** Oldest first. Absent from the events that earlier releases have stored. */
+      readonly kept?: readonly KeptSnapshot[];
     }
   /** A table was damaged. The snapshot `name`, and possibly older ones, return EIO for some chunks. */
   | { readonly kind: 'snapshot-store-damaged'; readonly name: string; readonly lostBytes: number }

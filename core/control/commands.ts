@@ -515,7 +515,13 @@ const COMMANDS = {
     isRelayed: true,
   }),
   'snapshot-hold': command({
-    args: { name: z.string(), snapshot: z.string(), isHeld: z.boolean() },
+    args: {
+      name: z.string(),
+      snapshot: z.string(),
+      isHeld: z.boolean(),
+      /** Leaves the hold as it is, and records a mount or unmount, which only decides about drops. */
+      forMount: z.boolean().optional(),
+    },
     result: returns<SnapshotReport>(),
     requires: storeRule('hold or release a snapshot of'),
     isRelayed: true,

@@ -6,6 +6,7 @@
 import { NEARLY_FULL } from '../base/snapshots.ts';
 import { withoutBlockedCommand } from './blockers.ts';
 import { findStoreBlocker } from './device-text.ts';
+import { sumKeptBytes } from './snapshots.ts';
 import { findPeerHost, isLegUri, isPeerLeg } from './leg-name.ts';
 import { describeSilence, NO_PEER_FACTS, type PeerFacts } from './peer-text.ts';
 import { classifyCause, toConditions, type Problem } from './problems.ts';
@@ -347,15 +348,10 @@ function* checkSnapshots(device: DeviceStatus): Generator<Problem> {
     if (blocker !== undefined && storeBytes < limitBytes) yield { code: 'store-blocked', blocker };
     return;
   }
-  const { mounts, afterMounts = [] } = device.snapshots;
-  if (mounts === undefined) {
-    yield { code: 'store-nearly-full', device, isAtLimit: storeBytes >= limitBytes };
-    return;
-  }
-  // Only the operator knows whether a mount serves a recovery or was forgotten, so both ways out are shown.
-  if (usedBytes >= capacityBytes) yield { code: 'store-full-while-mounted', mounts, afterMounts };
-  const percent = Math.floor((100 * usedBytes) / capacityBytes);
-  yield { code: 'store-filling-while-mounted', mounts, percent };
+  const { kept = [], afterKept = [] } = device.snapshots;
+  // Only the operator knows whether the snapshots or the newer data matter more, so both ways out are shown.
+  if (sumKeptBytes(kept) >= capacityBytes) yield { code: 'store-full', kept, afterKept };
+  yield { code: 'store-nearly-full', device, isAtLimit: storeBytes >= limitBytes };
 }
 
 function* checkJobs({ transfers }: DeviceStatus, history: DeviceHistory): Generator<Problem> {

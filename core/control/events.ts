@@ -15,7 +15,7 @@ import { describeDeviceReason } from './problems.ts';
 import { describeLegReason, describeSlowdown } from './leg-text.ts';
 import type { LegReason, ProtocolError } from '../base/reasons.ts';
 import { shellQuote } from './shell-quote.ts';
-import { describeMounts, type SnapshotEventData } from './snapshots.ts';
+import { describeFullStore, type SnapshotEventData } from './snapshots.ts';
 import type { DeviceReason, ErrorInfo, LegState } from './status.ts';
 import type { TransferEventData } from './transfers.ts';
 
@@ -219,8 +219,8 @@ export const EVENT_TYPES: {
     'quiet',
     ({ name }, device) => `device ${device} was rolled back to snapshot ${name}`,
   ),
-  'snapshot-dropped': define(0x53, 'warn', 'alert', ({ name, cause, wasHeld }, device) => {
-    return `${wasHeld ? 'held ' : ''}snapshot ${device}@${name} was dropped because ${DROP_CAUSES[cause]}`;
+  'snapshot-dropped': define(0x53, 'warn', 'alert', ({ name, cause }, device) => {
+    return `snapshot ${device}@${name} was dropped because ${DROP_CAUSES[cause]}`;
   }),
   'checkpoints-dropped': define(
     0x54,
@@ -241,11 +241,9 @@ export const EVENT_TYPES: {
     0x55,
     'warn',
     'alert',
-    ({ usedBytes, capacityBytes, mounts }, device) =>
+    ({ usedBytes, capacityBytes, kept }, device) =>
       `the snapshot store is nearly full (${formatBytes(usedBytes)} of ${formatBytes(capacityBytes)}). ` +
-      (mounts === undefined
-        ? 'When it is full, snapshots are dropped'
-        : `When it is full, writes fail, because ${describeMounts(device, mounts)}`),
+      describeFullStore(device, kept),
   ),
   'snapshot-store-grown': define(
     0x5f,

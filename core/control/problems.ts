@@ -11,6 +11,7 @@
  * test/integration/failure-pairs follows the commands after any two failures.
  */
 import type { CorruptRanges } from '../base/reasons.ts';
+import type { KeptSnapshot } from '../base/snapshots.ts';
 import { formatBytes, pluralize } from '../base/units.ts';
 import {
   advise,
@@ -29,12 +30,7 @@ import {
   type PeerFacts,
 } from './peer-text.ts';
 import { shell } from './shell-quote.ts';
-import {
-  describeMounts,
-  snapshotError,
-  type SnapshotMount,
-  type SnapshotSummary,
-} from './snapshots.ts';
+import { describeFullStore, describeKept, snapshotError } from './snapshots.ts';
 import type { Advice, Condition, DeviceReason, DeviceStatus, LegStatus } from './status.ts';
 import { describeTransfer, type JobDetails, type TransferStatus } from './transfers.ts';
 
@@ -517,38 +513,23 @@ const PROBLEMS = {
   },
 
   // ---- Applications are affected.
-  'store-full-while-mounted': {
+  'store-full': {
     code: 'snapshot-store-full',
     health: 'ATTENTION',
     severity: 'critical',
-    advise: (name, { mounts, afterMounts }: Mounts & { readonly afterMounts: LaterSnapshots }) => {
-      const toRef = (snapshot: { name: string }): string => shell`${`${name}@${snapshot.name}`}`;
-      const target = toRef({ name: mounts.at(-1)?.snapshot ?? '' });
+    advise: (name, { kept, afterKept }: FullStore) => {
+      const toRef = (snapshot: string): string => shell`${`${name}@${snapshot}`}`;
+      const target = toRef(kept.at(-1)?.name ?? '');
+      const hasLater = afterKept.length > 0;
       // The steps are joined with `;`, because the store can drop a later snapshot meanwhile.
-      const steps = [
-        ...afterMounts.filter(({ isHeld }) => isHeld).map((held) => `release ${toRef(held)}`),
-        ...(afterMounts.length > 0 ? [`remove ${afterMounts.map(toRef).join(' ')}`] : []),
-        `rollback ${target}`,
-      ];
+      const removal = hasLater ? `dmio snapshot remove ${afterKept.map(toRef).join(' ')}; ` : '';
       return advise(
-        `writes fail, because the snapshot store is full and ${describeMounts(name, mounts)}. ` +
-          'The files there are safe until an unmount or a reboot, and can be copied to another disk. ' +
-          'If you have only forgotten the mount, use the command for that below',
-        `To get all those files back, and LOSE ALL CHANGES since ${target}${afterMounts.length > 0 ? ' and all later snapshots, even held ones' : ''}`,
-        steps.map((step) => `dmio snapshot ${step}`).join('; '),
+        `writes fail, because the snapshot store is full and ${describeKept(name, kept)}. ` +
+          'To keep the present data, make space in the store as shown below',
+        `To get back the files of ${target} instead, and LOSE ALL CHANGES since then${hasLater ? ' and the later snapshots' : ''}`,
+        `${removal}dmio snapshot rollback ${target}`,
       );
     },
-  },
-  'store-filling-while-mounted': {
-    code: 'snapshot-store-nearly-full',
-    health: 'ATTENTION',
-    advise: (name, { mounts, percent }: Mounts & { readonly percent: number }) =>
-      advise(
-        `the snapshot store is ${percent}% full, and ${describeMounts(name, mounts)}. ` +
-          'A mounted snapshot is never dropped, so a full store makes writes fail',
-        'If you need no more files from the mount, and a full store may drop its snapshot',
-        mounts.map(({ path }) => shell`dmio snapshot unmount ${path}`).join(' && '),
-      ),
   },
   'no-space': {
     code: 'no-space',
@@ -713,11 +694,14 @@ const PROBLEMS = {
   'store-nearly-full': {
     code: 'snapshot-store-nearly-full',
     health: 'ATTENTION',
-    advise: (_, { device, isAtLimit }: { readonly device: DeviceStatus } & Flags<'isAtLimit'>) => {
+    advise: (
+      name,
+      { device, isAtLimit }: { readonly device: DeviceStatus } & Flags<'isAtLimit'>,
+    ) => {
       const limit = isAtLimit
         ? '. The store has reached its limit'
         : '. The store grows automatically only while the filesystems of the legs have ample free space';
-      const message = 'the snapshot store is nearly full, so the device will lose snapshots';
+      const message = `the snapshot store is nearly full. ${describeFullStore(name, device.snapshots?.kept)}`;
       return adviseOnFullStore(device, message + (device.spareBytes === undefined ? limit : ''));
     },
   },
@@ -727,7 +711,7 @@ const PROBLEMS = {
     severity: 'info',
     advise: (_, { blocker }: { readonly blocker: Leg & { readonly state: string } }) =>
       advise(
-        `the device will lose snapshots when its store is full, and the store cannot grow while ${blocker.leg} is ${blocker.state}`,
+        `the snapshot store cannot grow while ${blocker.leg} is ${blocker.state}. A full store costs scheduled snapshots, or makes writes fail`,
       ),
   },
   'snapshot-failed': {
@@ -785,8 +769,7 @@ const PROBLEMS = {
 } satisfies Record<string, Row<never>>;
 
 type Flags<Key extends string> = Readonly<Record<Key, boolean>>;
-type Mounts = { readonly mounts: readonly SnapshotMount[] };
-type LaterSnapshots = NonNullable<SnapshotSummary['afterMounts']>;
+type FullStore = { readonly kept: readonly KeptSnapshot[]; readonly afterKept: readonly string[] };
 type Split = NonNullable<PeerFacts['split']>;
 /** What suggests that a leg holds other data. */
 type Sign = 'label' | 'identity' | 'content';

@@ -5,6 +5,7 @@
 
 import type {
   Checkpoint,
+  KeptSnapshot,
   SnapshotDropCause,
   SnapshotEvent,
   SnapshotFailure,
@@ -29,6 +30,8 @@ export interface CheckpointInfo {
   readonly usedBytes: number;
   /** True for a snapshot that neither a command nor retention may remove. */
   readonly isHeld: boolean;
+  /** Present if a full store may drop the snapshot, and says why dmiod has taken it. */
+  readonly droppableAs?: Checkpoint['purpose'];
   /** Set on a bookmark that was a snapshot until dmiod had to drop it, until that is acknowledged. */
   readonly dropCause: SnapshotDropCause | null;
   /** The NBD URI of a snapshot. Null for a bookmark, and on a forwarding host. */
@@ -71,8 +74,14 @@ export interface SnapshotSummary extends StoreUsage {
   readonly droppedCount: number;
   /** Oldest snapshot first. Absent if none is mounted. */
   readonly mounts?: readonly SnapshotMount[] | undefined;
-  /** With `mounts`, the snapshots after the newest mounted one. A rollback needs space to preserve them. */
+  /** With `mounts`, the snapshots after the newest mounted one. */
   readonly afterMounts?: readonly Pick<CheckpointInfo, 'name' | 'isHeld'>[] | undefined;
+  /** The names of the held snapshots. Absent if there are none. */
+  readonly held?: readonly string[] | undefined;
+  /** The snapshots that are never dropped, oldest first. Absent if there are none, or below 80% of the capacity. */
+  readonly kept?: readonly KeptSnapshot[] | undefined;
+  /** With `kept`, the names of the later snapshots. A rollback needs space to preserve them. */
+  readonly afterKept?: readonly string[] | undefined;
 }
 
 export interface SnapshotListReport {
@@ -127,6 +136,8 @@ export interface IncomingReport {
   readonly blockBytes: number;
   /** Null if the device has no store. */
   readonly store: StoreUsage | null;
+  /** The snapshots whose space the transfer cannot take. */
+  readonly kept: readonly KeptSnapshot[];
   /** Oldest first. */
   readonly checkpoints: readonly CheckpointInfo[];
   /** The IDs of the checkpoints since which the device has not been written. */
@@ -176,7 +187,50 @@ export interface SnapshotDiffReport {
   readonly nextOffsetBytes: number | null;
 }
 
-type NearlyFullEvent = Extract<SnapshotEvent, { kind: 'snapshot-store-nearly-full' }>;
+const MAX_LISTED_KEPT = 8;
+
+/** Returns the space that no drop can free. */
+export function sumKeptBytes(kept: readonly KeptSnapshot[]): number {
+  return kept.reduce((sum, { usedBytes }) => sum + usedBytes, 0);
+}
+
+/** Returns a clause such as "dmiod never drops data@mon (2 GiB)", with the largest snapshots first. */
+export function describeKept(device: string, kept: readonly KeptSnapshot[]): string {
+  const listed = kept
+    .toSorted((a, b) => b.usedBytes - a.usedBytes)
+    .slice(0, MAX_LISTED_KEPT)
+    .map(({ name, usedBytes }) => `${device}@${name} (${formatBytes(usedBytes)})`);
+  const others = kept.length - listed.length;
+  return `dmiod never drops ${listed.join(', ')}${others > 0 ? ` and ${others} more` : ''}`;
+}
+
+/** Returns a sentence without a period that says what happens when the store is full. */
+export function describeFullStore(device: string, kept: readonly KeptSnapshot[] = []): string {
+  return kept.length === 0
+    ? 'When it is full, dmiod drops the snapshots that it has taken itself'
+    : `When it is full, writes will fail, because ${describeKept(device, kept)}`;
+}
+
+/**
+ * Returns the refusal of a command that would destroy the `held` snapshots of `device`.
+ * @param action completes "cannot ..."
+ * @param before the commands that must precede the release
+ */
+export function heldError(
+  action: string,
+  device: string,
+  held: readonly string[],
+  before: readonly string[] = [],
+): ControlError {
+  const refs = held.map((name) => `${device}@${name}`);
+  const commands = [...before, ...refs.map((ref) => `dmio snapshot release ${shellQuote(ref)}`)];
+  return new ControlError(
+    'would-lose-data',
+    `cannot ${action}: that would destroy the held ${refs.length === 1 ? 'snapshot' : 'snapshots'} ${refs.join(', ')}. ` +
+      `To end the hold, run: ${commands.join(' && ')}`,
+    { code: 'snapshot', failure: { code: 'held', checkpoint: held[0] ?? '' } },
+  );
+}
 
 /** Returns a clause such as "data@mon is mounted at /mnt/old". */
 export function describeMounts(device: string, mounts: readonly SnapshotMount[]): string {
@@ -187,8 +241,7 @@ export function describeMounts(device: string, mounts: readonly SnapshotMount[])
 
 /** An event of the snapshot layer, or of a command that has changed the checkpoints. */
 export type SnapshotEventData = { readonly leg: null } & (
-  | Exclude<SnapshotEvent, NearlyFullEvent>
-  | (NearlyFullEvent & Pick<SnapshotSummary, 'mounts'>)
+  | SnapshotEvent
   | { readonly kind: 'checkpoints-dropped'; readonly cause: 'external-write' }
   | { readonly kind: 'checkpoints-suspect' }
   /** A run of the schedule that takes the snapshots with this label has failed. */

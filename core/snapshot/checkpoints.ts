@@ -4,12 +4,13 @@
  */
 
 import { RETENTION_RULES, selectExpired, type RetentionPolicy } from '../base/retention.ts';
-import type {
-  Checkpoint,
-  CheckpointIdentity,
-  SnapshotDropCause,
-  SnapshotFailure,
-  TransferProgress,
+import {
+  SNAPSHOT_PURPOSES,
+  type Checkpoint,
+  type CheckpointIdentity,
+  type SnapshotDropCause,
+  type SnapshotFailure,
+  type TransferProgress,
 } from '../base/snapshots.ts';
 import type { EraRange } from './exceptions.ts';
 
@@ -25,6 +26,7 @@ const CHARACTERS = 'letters, digits and "_.:+-", starting with a letter, a digit
 export interface CreateRequest extends CheckpointIdentity, RetentionPolicy {
   /** The default is `snapshot`. */
   readonly kind?: Checkpoint['kind'];
+  readonly purpose?: Checkpoint['purpose'];
   /** The IDs of the snapshots that retention must keep for now, because clients are reading them. */
   readonly busyIds?: readonly string[];
 }
@@ -90,46 +92,56 @@ export function checkCreate(
   return { code: 'too-many-snapshots', limit: MAX_CHECKPOINTS };
 }
 
-/**
- * Returns the snapshots in the order in which a full store gives them up: the scheduled ones, which
- * are those with a label, then the manual ones, and then the held ones, each from old to new.
- */
-export function sortByDropOrder(list: readonly Checkpoint[]): Checkpoint[] {
-  const getClass = ({ isHeld, label }: Checkpoint): number => (isHeld ? 2 : label === '' ? 1 : 0);
-  return list.filter(isSnapshot).sort((a, b) => getClass(a) - getClass(b));
+/** Returns true for a snapshot that a person has taken, held or mounted, and that is never dropped. */
+export function isKept({ kind, purpose, isHeld, isMounted }: Checkpoint): boolean {
+  return kind === 'snapshot' && (purpose === undefined || isHeld || isMounted === true);
+}
+
+function getDropRank({ purpose }: Checkpoint): number {
+  return purpose === undefined ? SNAPSHOT_PURPOSES.length : SNAPSHOT_PURPOSES.indexOf(purpose);
 }
 
 /**
- * Returns the next snapshot that a full store drops, or undefined if no drop would help.
+ * Returns the snapshots that may be dropped, in the order of their purposes, and then from old to new.
+ * @param pinnedId the snapshot that an intent needs
+ */
+export function listDroppable(list: readonly Checkpoint[], pinnedId: string | null): Checkpoint[] {
+  return list
+    .filter((entry) => isSnapshot(entry) && !isKept(entry) && entry.id !== pinnedId)
+    .sort((a, b) => getDropRank(a) - getDropRank(b));
+}
+
+/**
+ * Returns the next snapshot that a full store drops, or undefined if no permitted drop would help.
  *
  * A slot becomes free only when all snapshots that share it are gone. Of these groups, the one that
- * reaches least far into the drop order goes. If that would cost a held snapshot, the snapshots for
- * which the waiting write needs a slot go instead, provided that they come earlier in that order.
+ * reaches least far into the drop order goes. The snapshots for which the waiting write needs a slot go
+ * instead if there is no such group, or if that spares a snapshot with a later purpose.
+ * @param order the result of `listDroppable`
  * @param slotRanges the eras of the snapshots that share a slot
  * @param waitingRanges the eras of the snapshots for which the waiting write has to copy a chunk
  */
 export function chooseSnapshotToDrop(
   list: readonly Checkpoint[],
+  order: readonly Checkpoint[],
   slotRanges: readonly EraRange[],
   waitingRanges: readonly EraRange[],
-  mayDrop: (snapshot: Checkpoint) => boolean = () => true,
 ): Checkpoint | undefined {
-  const order = sortByDropOrder(list);
   const toGroups = (ranges: readonly EraRange[]) => {
     const isReader = ({ era }: Checkpoint): boolean =>
       ranges.some(({ firstEra, lastEra }) => firstEra <= era && era <= lastEra);
     const members = order.filter(isReader);
-    const reach = order.findLastIndex(isReader);
-    return reach >= 0 && members.every(mayDrop) ? [{ members, reach }] : [];
+    const last = members.at(-1);
+    const readers = list.filter((entry) => isSnapshot(entry) && isReader(entry));
+    if (last === undefined || members.length < readers.length) return [];
+    return [{ members, reach: order.indexOf(last), rank: getDropRank(last) }];
   };
   const [freeing] = slotRanges
     .flatMap((range) => toGroups([range]))
     .sort((a, b) => a.reach - b.reach || a.members.length - b.members.length);
   const [waiting] = toGroups(waitingRanges);
-  if (freeing === undefined) return waiting?.members[0];
-  const sparesHeld =
-    order[freeing.reach]?.isHeld === true && waiting !== undefined && waiting.reach < freeing.reach;
-  return (sparesHeld ? waiting : freeing).members[0];
+  const prefersWaiting = (waiting?.rank ?? Infinity) < (freeing?.rank ?? Infinity);
+  return (prefersWaiting ? waiting : freeing)?.members[0];
 }
 
 /** Returns `list` with the given snapshots turned into bookmarks. */
@@ -138,9 +150,11 @@ export function convertToBookmarks(
   snapshots: readonly Checkpoint[],
   dropCause: SnapshotDropCause | null,
 ): Checkpoint[] {
-  return list.map((entry) =>
-    snapshots.includes(entry) ? { ...entry, kind: 'bookmark', isHeld: false, dropCause } : entry,
-  );
+  return list.map((entry) => {
+    if (!snapshots.includes(entry)) return entry;
+    const { purpose: _purpose, isMounted: _isMounted, ...rest } = entry;
+    return { ...rest, kind: 'bookmark', isHeld: false, dropCause };
+  });
 }
 
 /**

@@ -4,18 +4,18 @@
  * ahead of a sequential writer (copy-ahead.ts). Between two rounds no copy is in flight, so that is
  * when other tasks get the lock and failures are handled.
  *
- * The origin takes priority over its snapshots. If the store is full and cannot grow, or the lower
- * device has no space for a slot, one snapshot is dropped. If the tables or slots cannot be
- * written for another reason although the header can, all snapshots are dropped, and then all
- * bookmarks. If not even the header can be written, the whole lower device is failing: the clients
- * get the error, and the checkpoints survive the outage.
+ * The origin takes priority over the snapshots that dmiod has taken itself. If the store is full and
+ * cannot grow, or the lower device has no space for a slot, one of them is dropped. If the tables or
+ * slots cannot be written for another reason although the header can, all of them are dropped, and once
+ * no snapshot is left, all bookmarks. If not even the header can be written, the whole lower device is
+ * failing: the clients get the error, and the checkpoints survive the outage.
  *
- * A pinned snapshot is the exception. It is never dropped, so the writes fail if nothing else helps.
+ * Every other snapshot takes priority over the origin, so the writes fail if nothing else helps.
  */
 
 import { ERRNO } from '../base/errno.ts';
 import type { Checkpoint, SnapshotFailure } from '../base/snapshots.ts';
-import { chooseSnapshotToDrop, isSnapshot, sortByDropOrder } from './checkpoints.ts';
+import { chooseSnapshotToDrop, isSnapshot, listDroppable } from './checkpoints.ts';
 import { CopyAhead } from './copy-ahead.ts';
 import { BATCH_CHUNKS, CopyPipeline, MAX_BATCHES } from './copy-pipeline.ts';
 import { SLOT, type EraRange } from './exceptions.ts';
@@ -43,6 +43,8 @@ export class FirstWrites {
   private needsGrowth = false;
   /** True if the current round directly follows a wait for growth. */
   private hasWaited = false;
+  /** How long the next round waits for space, because the last one could drop no snapshot. */
+  private spaceWaitMs = 0;
   /** The number of consecutive rounds that failed while the header was writable. */
   private failures = 0;
 
@@ -65,8 +67,10 @@ export class FirstWrites {
     while (this.path.waiting.length > 0) {
       this.hasWaited = this.needsGrowth;
       this.needsGrowth = false;
+      this.spaceWaitMs = 0;
       yield* this.store.lock.run(this.runRound());
       if (this.needsGrowth) yield* this.space.waitForGrowth();
+      else if (this.spaceWaitMs > 0) yield* this.space.waitForSpace(this.spaceWaitMs);
     }
     this.isRunning = false;
   }
@@ -116,38 +120,32 @@ export class FirstWrites {
     if (!this.needsGrowth) yield* this.makeSpace();
   }
 
-  /**
-   * Returns the test for the snapshots that may be dropped, which excludes those that the owner or an
-   * intent has pinned. While there is an intent, the writes come from a command and not from clients,
-   * so they must not cost a held snapshot either.
-   */
-  private getDropRule(): (snapshot: Checkpoint) => boolean {
-    const { header, options } = this.store;
-    const pinnedIds = [...(options.listPinnedIds?.() ?? []), header.intent?.snapshotId];
-    return ({ id, isHeld }) => !pinnedIds.includes(id) && !(isHeld && header.intent !== null);
+  private listDroppable(list: readonly Checkpoint[]): Checkpoint[] {
+    return listDroppable(list, this.store.header.intent?.snapshotId ?? null);
   }
 
-  /** Drops one snapshot, which can be the one that is being created, or else fails the writes with ENOSPC. */
+  /** Drops one snapshot, or gives up the one that is being created. Failing that, the writes lack space. */
   private *makeSpace(): Task {
     const { store } = this;
     const { checkpoints } = store.header;
     const { pending } = store;
-    const victim = this.chooseVictim(
-      [...checkpoints, ...(pending === null ? [] : [pending])],
-      this.getDropRule(),
-    );
+    const victim = this.chooseVictim([...checkpoints, ...(pending === null ? [] : [pending])]);
     if (victim !== undefined && victim !== pending)
       yield* store.dropSnapshots([victim], 'store-full');
     else if (pending !== null) store.setPending(null);
-    else this.path.failWaiting(ERRNO.ENOSPC);
+    else this.waitOrFail();
     // The freed slots are likely to be reused at once, so they are discarded only later.
     this.onCleaningNeeded();
   }
 
-  private chooseVictim(
-    list: readonly Checkpoint[],
-    mayDrop: (snapshot: Checkpoint) => boolean,
-  ): Checkpoint | undefined {
+  private waitOrFail(): void {
+    this.spaceWaitMs = this.space.noteShortage();
+    if (this.spaceWaitMs === 0) this.path.failWaiting(ERRNO.ENOSPC);
+  }
+
+  private chooseVictim(list: readonly Checkpoint[]): Checkpoint | undefined {
+    const order = this.listDroppable(list);
+    if (order.length === 0) return undefined;
     const { tables, readers } = this.store;
     const { kinds, firstEras, lastEras } = tables.exceptions;
     // Of the slots whose newest reader is the same, the one with the fewest readers is freed first.
@@ -165,7 +163,7 @@ export class FirstWrites {
       waiting.push(...readers.listRuns(chunk));
       if (waiting.length > 0) break;
     }
-    return chooseSnapshotToDrop(list, [...narrowest.values()], waiting, mayDrop);
+    return chooseSnapshotToDrop(list, order, [...narrowest.values()], waiting);
   }
 
   /** Handles a failed round, as the top of this file describes. Throws if the writes must fail. */
@@ -179,18 +177,16 @@ export class FirstWrites {
     const { checkpoints, intent, formerOriginSectors } = store.header;
     if (intent !== null || formerOriginSectors !== 0) throw new SnapshotError(failure);
     const isFull = toErrno(failure) === ERRNO.ENOSPC;
-    const mayDrop = this.getDropRule();
-    const victim =
-      this.chooseVictim(checkpoints, mayDrop) ?? sortByDropOrder(checkpoints).find(mayDrop);
-    const snapshots = checkpoints.filter((entry) =>
-      isFull ? entry === victim : isSnapshot(entry) && mayDrop(entry),
-    );
+    const droppable = this.listDroppable(checkpoints);
+    const victim = this.chooseVictim(checkpoints) ?? droppable[0];
+    const snapshots = droppable.filter((entry) => !isFull || entry === victim);
     if (store.pending !== null) store.setPending(null);
     else if (snapshots.length > 0) yield* store.dropSnapshots(snapshots, 'store-io-error');
     else if (checkpoints.length > 0 && !checkpoints.some(isSnapshot)) {
       yield* store.commit({ checkpoints: [] });
       store.options.onEvent({ kind: 'checkpoints-dropped', cause: 'store-io-error' });
-    } else throw new SnapshotError(failure);
+    } else if (isFull) this.waitOrFail();
+    else throw new SnapshotError(failure);
     this.onCleaningNeeded();
   }
 }

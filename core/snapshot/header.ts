@@ -4,7 +4,12 @@
  */
 
 import { crc32c } from '../base/crc32c.ts';
-import type { Checkpoint, SnapshotIntent, TransferProgress } from '../base/snapshots.ts';
+import {
+  SNAPSHOT_PURPOSES,
+  type Checkpoint,
+  type SnapshotIntent,
+  type TransferProgress,
+} from '../base/snapshots.ts';
 import { SECTOR_SIZE } from '../base/units.ts';
 import { checkIdentity, checkProgress, isSnapshot, MAX_CHECKPOINTS } from './checkpoints.ts';
 import { toView } from './io.ts';
@@ -21,13 +26,17 @@ import {
 /** "DMIOSNAP", as two little-endian words. */
 const MAGIC = [0x4f494d44, 0x50414e53] as const;
 const VERSION = 1;
-const OFFSET = { CHECKSUM: 8, VERSION: 12, LENGTH: 16, FIELDS: 20 } as const;
+const OFFSET = { CHECKSUM: 8, VERSION: 12, LENGTH: 16, FIELDS: 20, COUNT: 76 } as const;
 export const HEADER_BYTES = HEADER_SECTORS * SECTOR_SIZE;
 
 // The position of a value in one of these lists is its code on disk.
 const KINDS = ['snapshot', 'bookmark', 'held'] as const;
 const DROP_CAUSES = [null, 'store-full', 'store-damaged', 'store-io-error'] as const;
 const INTENTS = [null, 'rollback', 'incoming'] as const;
+const PURPOSES = [undefined, ...SNAPSHOT_PURPOSES] as const;
+/** Is added to the code of a purpose. */
+const MOUNTED = 0x80;
+const CHECKSUM_BYTES = 4;
 
 export interface Header extends Geometry {
   /** Increases with every write of the header. */
@@ -136,13 +145,46 @@ export function encodeHeader(header: Header, bytes: Uint8Array): number {
   view.setUint32(OFFSET.VERSION, VERSION, true);
   view.setUint32(OFFSET.LENGTH, cursor.offset, true);
   view.setUint32(OFFSET.CHECKSUM, crc32c(bytes, OFFSET.VERSION, cursor.offset), true);
-  const paddedBytes = roundUp(cursor.offset, BLOCK_BYTES);
+  const paddedBytes = roundUp(getHeaderLength(bytes), BLOCK_BYTES);
   bytes.fill(0, cursor.offset, paddedBytes);
+  encodePurposes(header.checkpoints, bytes, cursor.offset);
   return paddedBytes;
 }
 
-/** Returns the length in bytes that the first block of a header states, or 0 if it is no header. */
+function encodePurposes(list: readonly Checkpoint[], bytes: Uint8Array, offset: number): void {
+  if (list.every(({ purpose }) => purpose === undefined)) return;
+  list.forEach(({ purpose, isMounted }, index) => {
+    bytes[offset + index] = PURPOSES.indexOf(purpose) + (isMounted === true ? MOUNTED : 0);
+  });
+  const end = offset + list.length;
+  toView(bytes).setUint32(end, crc32c(bytes, OFFSET.VERSION, end), true);
+}
+
+/** Returns `list` with the purposes at `offset`. Without valid ones, no snapshot can be dropped. */
+function addPurposes(
+  list: readonly Checkpoint[],
+  bytes: Uint8Array,
+  offset: number,
+): readonly Checkpoint[] {
+  const end = offset + list.length;
+  if (end + CHECKSUM_BYTES > bytes.length) return list;
+  if (toView(bytes).getUint32(end, true) !== crc32c(bytes, OFFSET.VERSION, end)) return list;
+  return list.map((checkpoint, index) => {
+    const code = bytes[offset + index] ?? 0;
+    const purpose = PURPOSES[code % MOUNTED];
+    if (purpose === undefined || !isSnapshot(checkpoint)) return checkpoint;
+    return { ...checkpoint, purpose, ...(code >= MOUNTED && { isMounted: true }) };
+  });
+}
+
+/** Returns the length in bytes of a header with its purposes, or 0 if the first block is no header. */
 export function getHeaderLength(bytes: Uint8Array): number {
+  const length = getFieldsLength(bytes);
+  const purposeBytes = toView(bytes).getUint16(OFFSET.COUNT, true) + CHECKSUM_BYTES;
+  return length === 0 ? 0 : Math.min(length + purposeBytes, HEADER_BYTES);
+}
+
+function getFieldsLength(bytes: Uint8Array): number {
   const view = toView(bytes);
   const length = view.getUint32(OFFSET.LENGTH, true);
   const hasMagic = view.getUint32(0, true) === MAGIC[0] && view.getUint32(4, true) === MAGIC[1];
@@ -154,7 +196,7 @@ export function getHeaderLength(bytes: Uint8Array): number {
  * an intact header of another format version, returns that version.
  */
 export function decodeHeader(bytes: Uint8Array, place: HeaderPlace): Header | number | null {
-  const length = getHeaderLength(bytes);
+  const length = getFieldsLength(bytes);
   const view = toView(bytes);
   if (length === 0 || length > bytes.length) return null;
   if (view.getUint32(OFFSET.CHECKSUM, true) !== crc32c(bytes, OFFSET.VERSION, length)) return null;
@@ -174,7 +216,8 @@ export function decodeHeader(bytes: Uint8Array, place: HeaderPlace): Header | nu
     intent: decodeIntent(cursor),
   };
   const isComplete = cursor.isValid && cursor.offset === length;
-  return isComplete && fitsPlace(header, place) && hasValidLists(header) ? header : null;
+  if (!isComplete || !fitsPlace(header, place) || !hasValidLists(header)) return null;
+  return { ...header, checkpoints: addPurposes(header.checkpoints, bytes, length) };
 }
 
 function decodeCheckpoint(cursor: Cursor): Checkpoint {

@@ -9,6 +9,7 @@
 import type { Timer } from '../base/ports.ts';
 import type {
   Checkpoint,
+  KeptSnapshot,
   SnapshotIntent,
   SnapshotResult,
   SnapshotStatus,
@@ -164,6 +165,11 @@ export class SnapshotLayer extends OriginDevice {
     };
   }
 
+  /** Returns the snapshots that are never dropped, as `StoreSpace.listKept` does. */
+  listKept(): KeptSnapshot[] {
+    return this.space.listKept();
+  }
+
   /** Returns true if the origin may have been written since the checkpoint. Growth is no write. */
   isWrittenSince({ era }: Checkpoint): boolean {
     return this.store.isWrittenSince(era);
@@ -228,11 +234,20 @@ export class SnapshotLayer extends OriginDevice {
   }
 
   setHeld(ref: string, isHeld: boolean, done: Done<void>): void {
+    this.changeSnapshot(ref, { isHeld }, done);
+  }
+
+  /** Durably protects a snapshot from being dropped while it is mounted, or ends that. */
+  setMounted(ref: string, isMounted: boolean, done: Done<void>): void {
+    this.changeSnapshot(ref, { isMounted }, done);
+  }
+
+  private changeSnapshot(ref: string, fields: Partial<Checkpoint>, done: Done<void>): void {
     const change = ({ checkpoints }: Header): Partial<Header> => {
       const snapshot = this.requireSnapshot(ref);
       return {
         checkpoints: checkpoints.map((entry) =>
-          entry === snapshot ? { ...entry, isHeld } : entry,
+          entry === snapshot ? { ...entry, ...fields } : entry,
         ),
       };
     };
@@ -400,6 +415,7 @@ export class SnapshotLayer extends OriginDevice {
     } finally {
       this.openDevices();
       yield* this.space.discardReleased();
+      this.space.onOperationEnded();
     }
   }
 
@@ -517,13 +533,16 @@ export class SnapshotLayer extends OriginDevice {
   }
 
   /** Advances the era at a moment when no write is in flight. Needs the store's lock. */
-  private *beginEra({ id, name, label, timeMs, kind }: CreateRequest): Task<Checkpoint> {
+  private *beginEra(request: CreateRequest): Task<Checkpoint> {
+    const { id, name, label, timeMs, kind, purpose } = request;
     const { store, path } = this;
     store.unusedCopies.free();
     yield* store.repair();
     path.isFrozen = true;
     yield* this.drainWrites();
     store.era += 1;
+    // A transfer can replace a snapshot with one of the same ID.
+    const replaced = kind === 'bookmark' ? undefined : this.find(id);
     const checkpoint: Checkpoint = {
       id,
       name,
@@ -532,9 +551,10 @@ export class SnapshotLayer extends OriginDevice {
       kind: kind ?? 'snapshot',
       era: store.era,
       sectors: this.sectors,
-      // A transfer can replace a snapshot with one of the same ID.
-      isHeld: kind !== 'bookmark' && this.find(id)?.isHeld === true,
+      isHeld: replaced?.isHeld === true,
       dropCause: null,
+      ...(kind !== 'bookmark' && purpose !== undefined && { purpose }),
+      ...(replaced?.isMounted === true && { isMounted: true }),
     };
     store.setPending(checkpoint);
     path.isFrozen = false;

@@ -1,14 +1,16 @@
 /*
  * Manages the space of the store: asks for more before a snapshot has to be dropped, warns when none
- * is to be had, and gives freed slots back to the lower device.
+ * is to be had, lets writes wait for it, and gives freed slots back to the lower device.
  */
 
 import type { Timer } from '../base/ports.ts';
-import { NEARLY_FULL } from '../base/snapshots.ts';
+import { NEARLY_FULL, type KeptSnapshot } from '../base/snapshots.ts';
 import { SECTOR_SIZE } from '../base/units.ts';
 import type { Completion } from '../block/loop.ts';
 import type { Task } from '../block/task.ts';
 import { MAX_REGIONS } from '../dm-io/region.ts';
+import { isKept, isSnapshot } from './checkpoints.ts';
+import { SLOT } from './exceptions.ts';
 import { appendRange, ZERO_STEP_SECTORS, type Range } from './io.ts';
 import type { Store } from './store.ts';
 import { attempt } from './task.ts';
@@ -19,6 +21,10 @@ export const NO_LONGER_FULL = 0.7;
 export const GROWTH_WAIT_MS = 20_000;
 /** After a request that has not enlarged the store, the next one waits this long, unless it is urgent. */
 const GROWTH_RETRY_MS = 10_000;
+/** How long writes wait for space before they fail, if no snapshot may be dropped. */
+export const SPACE_WAIT_MS = 5000;
+/** Replaces SPACE_WAIT_MS while the owner is still enlarging the store, so that a slow disk fails no write. */
+const SLOW_GROWTH_WAIT_MS = 120_000;
 
 /** Watches the free space of one store. */
 export class StoreSpace {
@@ -28,7 +34,14 @@ export class StoreSpace {
   private nextRequestMs = 0;
   /** False if the owner has left the last request unanswered, so that asking again would stall writes. */
   private isOwnerResponsive = true;
-  private waiter: { readonly resume: Completion; readonly timer: Timer } | null = null;
+  private unansweredRequests = 0;
+  /** When writes first found no space, and the number of chunks that had been copied until then. */
+  private shortage: { readonly sinceMs: number; readonly copiedChunks: number } | null = null;
+  private waiter: {
+    readonly resume: Completion;
+    readonly timer: Timer;
+    readonly isForSpace: boolean;
+  } | null = null;
 
   constructor(store: Store) {
     this.store = store;
@@ -49,7 +62,47 @@ export class StoreSpace {
     if (usedBytes < capacityBytes * NEARLY_FULL || this.requestGrowth(false)) return;
     if (this.isNearlyFull) return;
     this.isNearlyFull = true;
-    options.onEvent({ kind: 'snapshot-store-nearly-full', usedBytes, capacityBytes });
+    options.onEvent({
+      kind: 'snapshot-store-nearly-full',
+      usedBytes,
+      capacityBytes,
+      kept: this.listKept(),
+    });
+  }
+
+  /**
+   * Returns the snapshots that are never dropped, oldest first. Their sizes add up to the space that no
+   * drop can free. Looks at every slot, unless the snapshots are all kept or all droppable.
+   */
+  listKept(): KeptSnapshot[] {
+    const { header, slotCounts, chunkSectors } = this.store;
+    const kept = header.checkpoints.filter(isKept);
+    const isMixed = kept.length > 0 && kept.length < header.checkpoints.filter(isSnapshot).length;
+    const eras = kept.map(({ era }) => era);
+    const counts = isMixed ? this.countSlots(eras) : eras.map((era) => slotCounts.get(era));
+    return kept.map(({ name }, index) => ({
+      name,
+      usedBytes: (counts[index] ?? 0) * chunkSectors * SECTOR_SIZE,
+    }));
+  }
+
+  /** Returns for each of the ascending `eras` the number of slots that it is the last one to read. */
+  private countSlots(eras: readonly number[]): number[] {
+    const { kinds, firstEras, lastEras } = this.store.tables.exceptions;
+    const counts = eras.map(() => 0);
+    const newestReaders = new Map<number, number>();
+    for (let slot = 0; slot < kinds.length; slot += 1) {
+      if (kinds[slot] === SLOT.FREE) continue;
+      const lastEra = lastEras[slot] ?? 0;
+      let index = newestReaders.get(lastEra);
+      if (index === undefined) {
+        index = eras.findLastIndex((era) => era <= lastEra);
+        newestReaders.set(lastEra, index);
+      }
+      if (index >= 0 && (eras[index] ?? 0) >= (firstEras[slot] ?? 0))
+        counts[index] = (counts[index] ?? 0) + 1;
+    }
+    return counts;
   }
 
   /**
@@ -66,7 +119,9 @@ export class StoreSpace {
     if (endSector - originSectors >= store.limitSectors) return false;
     if (clock.nowMs() < this.nextRequestMs && !(isUrgent && this.isOwnerResponsive)) return false;
     this.isRequestPending = true;
+    this.unansweredRequests += 1;
     requestSpace(() => {
+      this.unansweredRequests -= 1;
       this.isOwnerResponsive = true;
       this.endRequest(store.header.endSector > endSector);
     });
@@ -88,8 +143,39 @@ export class StoreSpace {
         this.isOwnerResponsive = false;
         this.endRequest(false);
       });
-      this.waiter = { resume, timer };
+      this.waiter = { resume, timer, isForSpace: false };
     };
+  }
+
+  /**
+   * Notes that writes lack space, and returns how much longer they may wait for it. As in dm-thin, they
+   * wait once, and then fail at once until there has been space again. The writes of a rollback or
+   * transfer never wait, because those commands have checked the space before.
+   */
+  noteShortage(): number {
+    const { copiedChunks, header, isClosing, options } = this.store;
+    if (isClosing || header.intent !== null) return 0;
+    const nowMs = options.clock.nowMs();
+    if (this.shortage?.copiedChunks !== copiedChunks)
+      this.shortage = { sinceMs: nowMs, copiedChunks };
+    const waitMs = this.unansweredRequests > 0 ? SLOW_GROWTH_WAIT_MS : SPACE_WAIT_MS;
+    return Math.max(0, Math.floor(this.shortage.sinceMs + waitMs - nowMs));
+  }
+
+  /** Waits until an operation may have freed space, but at most `waitMs`. The caller must not hold the lock. */
+  *waitForSpace(waitMs: number): Task {
+    if (this.store.isClosing) return;
+    yield (resume) => {
+      const timer = this.store.options.clock.after(waitMs, () => {
+        this.stopWaiting();
+      });
+      this.waiter = { resume, timer, isForSpace: true };
+    };
+  }
+
+  /** Lets the writes in `waitForSpace` try again. */
+  onOperationEnded(): void {
+    if (this.waiter?.isForSpace === true) this.stopWaiting();
   }
 
   stopWaiting(): void {

@@ -47,8 +47,6 @@ export interface SnapshotOptions {
    * `done` later, whether or not the store has grown.
    */
   readonly requestSpace?: (done: () => void) => void;
-  /** Returns the IDs of the snapshots that the layer must not drop, even if writes then fail. */
-  readonly listPinnedIds?: () => readonly string[];
   /** Returns true while the lower device as a whole is out of service. */
   readonly isLowerFailed?: () => boolean;
   /** Returns false if a FLUSH has no earlier error to report. Without this, every FLUSH is passed on. */
@@ -333,8 +331,8 @@ export class Store {
   *dropSnapshots(snapshots: readonly Checkpoint[], cause: SnapshotDropCause): Task {
     const checkpoints = convertToBookmarks(this.header.checkpoints, snapshots, cause);
     yield* this.commit({ checkpoints });
-    for (const { id, name, isHeld } of snapshots) {
-      this.options.onEvent({ kind: 'snapshot-dropped', id, name, cause, wasHeld: isHeld });
+    for (const { id, name } of snapshots) {
+      this.options.onEvent({ kind: 'snapshot-dropped', id, name, cause });
     }
   }
 

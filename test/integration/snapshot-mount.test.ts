@@ -259,7 +259,7 @@ describe('dmio snapshot mount', () => {
         '4M',
       );
       runProgram('nbdcopy', sandbox.path('fs.img'), sandbox.exportUri('data'));
-      sandbox.ok('snapshot', 'create', 'data@mon', '--label', 'hourly');
+      sandbox.ok('snapshot', 'create', 'data@mon', '--label', 'hourly', '--keep', '24');
       expect(sandbox.ok('snapshot', 'mount', 'data@mon', 'old')).toMatch(
         /3\.\d+ MiB can be written/,
       );
@@ -271,10 +271,8 @@ describe('dmio snapshot mount', () => {
       expect(overwrite(16).stdout).toContain('No space left');
       expect(overwrite(2).code).toBe(0);
       sandbox.ok('snapshot', 'create', 'data', '--label', 'hourly', '--keep', '1');
-      sandbox.ok('snapshot', 'create', 'data@tue');
-      sandbox.ok('snapshot', 'hold', 'data@tue');
       expect(dmio('snapshot', 'remove', 'data@mon').code).toBe(5);
-      expect(sandbox.ok('events', 'data')).toContain(`mounted at ${sandbox.path('old')}`);
+      expect(sandbox.ok('events', 'data')).toContain('never drops data@mon');
       expect(read('old/a') === CONTENT).toBe(true);
       follow('snapshot-store-full');
       runProgram(
@@ -290,10 +288,9 @@ describe('dmio snapshot mount', () => {
       expect(listConditions()).toEqual([]);
     });
 
-    it('names a mount that was only unmounted with umount, and lets writes continue after the printed command', () => {
+    it('lets the store drop a scheduled snapshot again after the unmount', () => {
       runProgram('umount', sandbox.path('old'));
-      expect(overwrite(16).code).not.toBe(0);
-      follow('snapshot-store-nearly-full');
+      sandbox.ok('snapshot', 'unmount', 'old');
       expect(overwrite(16).code).toBe(0);
     });
   });

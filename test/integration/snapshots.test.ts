@@ -309,7 +309,7 @@ describe('on a small filesystem', () => {
     await startDaemon(sandbox.dir);
     await createMirror(8 * MIB, undefined, dir);
     await fillDevice(1, 8);
-    await control('snapshot-create', { name: 'data', snapshot: 'mon' });
+    await control('snapshot-create', { name: 'data', snapshot: 'mon', label: 'daily', keep: 7 });
     await fillDevice(2, 8);
     const { snapshots, state } = sandbox.getStatus('data');
     expect(snapshots?.storeBytes).toBeGreaterThan(5 * MIB);
@@ -325,7 +325,7 @@ describe('on a small filesystem', () => {
     await control('snapshot-create', { name: 'data', snapshot: 'mon' });
     await fillDevice(2, 1);
     await control('snapshot-remove', { name: 'data', snapshot: 'mon' });
-    await control('snapshot-create', { name: 'data', snapshot: 'tue' });
+    await control('snapshot-create', { name: 'data', snapshot: 'tue', label: 'daily', keep: 7 });
     await runAsync(dir, 'dd', 'if=/dev/zero', 'of=filler', 'bs=4k');
     await fillDevice(3, 1);
     const { snapshots, legs } = sandbox.getStatus('data');

@@ -113,6 +113,11 @@ export async function unmountCopy(directory: string, detach: Detach): Promise<vo
   rmSync(overlay.directory, { recursive: true, force: true });
 }
 
+/** Returns `DEVICE@ID` for each mount of a snapshot. */
+export function listMountedExports(): string[] {
+  return listMountEntries().map(({ exportName }) => exportName);
+}
+
 /** Returns the mount points of the overlays that share an attachment which one of them has made. */
 export function listUsers(device: string): string[] {
   return (existsSync(OVERLAYS_DIRECTORY) ? readdirSync(OVERLAYS_DIRECTORY) : [])

@@ -12,11 +12,13 @@ import { adviseOnFullStore, formatAdvice } from '../../../core/control/device-te
 import { ControlError, isControlError } from '../../../core/control/error.ts';
 import type { CommandArgs, CommandName, CommandResults } from '../../../core/control/commands.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
-import type {
-  ByteRange,
-  CheckpointInfo,
-  IncomingReport,
-  StoreUsage,
+import {
+  describeKept,
+  sumKeptBytes,
+  type ByteRange,
+  type CheckpointInfo,
+  type IncomingReport,
+  type StoreUsage,
 } from '../../../core/control/snapshots.ts';
 import type { DeviceSettings } from '../../../core/control/transfers.ts';
 import { NbdClient } from './nbd-client.ts';
@@ -82,6 +84,17 @@ export class Receiver {
     this.name = name;
     this.device = device;
     this.isTouched = this.savedProgress !== null;
+  }
+
+  /** The capacity of the store, less the space that no drop can free. */
+  get reclaimableBytes(): number {
+    return this.store.capacityBytes - sumKeptBytes(this.device.kept);
+  }
+
+  /** Returns a sentence that names the snapshots whose space the transfer cannot take, or null. */
+  describeKept(): string | null {
+    const { kept } = this.device;
+    return sumKeptBytes(kept) === 0 ? null : describeKept(this.name, kept);
   }
 
   get pinned(): CheckpointInfo | undefined {

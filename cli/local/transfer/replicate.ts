@@ -445,7 +445,7 @@ function explainDivergence(
 async function measureOverwritten(
   source: TransferSource,
   target: TransferTarget,
-  { pinned, store, savedProgress }: Receiver,
+  { pinned, store, reclaimableBytes, savedProgress }: Receiver,
   { listTargetChanges, skipsUnreadable, bytesPerSecond, onProgress }: TransferOptions,
 ): Promise<number> {
   if (pinned === undefined || savedProgress !== null) return 0;
@@ -467,22 +467,24 @@ async function measureOverwritten(
       onProgress,
     },
   );
-  return measurePreserved(differing, target, pinned.sizeBytes, store.capacityBytes);
+  return measurePreserved(differing, target, pinned.sizeBytes, reclaimableBytes);
 }
 
 /**
  * Enlarges the store for a transfer that would not fit, or else refuses the transfer. As for any
- * writer, a full store drops older snapshots, because a replica would otherwise stop being updated.
+ * writer, a full store drops the older snapshots that are under a retention policy.
  */
 async function makeSpace(receiver: Receiver, neededBytes: number, mayDrop: boolean): Promise<void> {
-  if (neededBytes <= receiver.store.capacityBytes) return;
+  if (neededBytes <= receiver.reclaimableBytes) return;
   await receiver.growStore(neededBytes, receiver.store.capacityBytes - receiver.store.usedBytes);
-  await receiver.growStore(neededBytes, receiver.store.capacityBytes);
-  const { name, store } = receiver;
-  if (neededBytes <= store.capacityBytes) return;
+  await receiver.growStore(neededBytes, receiver.reclaimableBytes);
+  const { name, reclaimableBytes } = receiver;
+  if (neededBytes <= reclaimableBytes) return;
   if (mayDrop) return receiver.dropSnapshots();
-  const alternative = `To do without an earlier state, remove all snapshots of ${shellQuote(name)} and use --force`;
-  throw receiver.noSpaceError(`update ${name}`, neededBytes, store.capacityBytes, alternative);
+  const alternative =
+    receiver.describeKept() ??
+    `To do without an earlier state, remove all snapshots of ${shellQuote(name)} and use --force`;
+  throw receiver.noSpaceError(`update ${name}`, neededBytes, reclaimableBytes, alternative);
 }
 
 function toOutcome(source: NbdSource, receiver: Receiver, held: CheckpointInfo): Outcome {

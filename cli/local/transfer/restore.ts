@@ -30,7 +30,7 @@ import { toUnreadable, transfer, UnreadableError } from './transfer.ts';
 
 interface RestoreOptions {
   readonly name: string;
-  /** Drops snapshots if the store is too small. */
+  /** Drops the snapshots that dmiod has taken itself if the store is too small. */
   readonly force: boolean;
   /** Skips the damaged or missing parts of the image, where the device keeps its content. */
   readonly acceptDataLoss: boolean;
@@ -184,16 +184,17 @@ async function makeSpace(
   const endBytes = receiver.pinned?.sizeBytes ?? 0;
   const neededBytes = await measurePreserved(chunks, target, endBytes, getFreeBytes());
   await receiver.growStore(neededBytes, getFreeBytes());
-  if (force) await receiver.growStore(neededBytes, receiver.store.capacityBytes);
+  if (force) await receiver.growStore(neededBytes, receiver.reclaimableBytes);
   const { name, store } = receiver;
   const freeBytes = getFreeBytes();
   if (neededBytes <= freeBytes) return [];
   if (!force) {
-    const alternative = 'With --force, snapshots are dropped and the restore may not be reversible';
+    const alternative =
+      'With --force, dmiod drops the snapshots that it has taken itself, and the restore may not be reversible';
     throw receiver.noSpaceError(`restore ${name}`, neededBytes, freeBytes, alternative);
   }
-  // The store drops the oldest snapshots by itself, and never the pinned one.
-  if (neededBytes <= store.capacityBytes)
+  // The store drops older snapshots by itself, and never the pinned one.
+  if (neededBytes <= receiver.reclaimableBytes)
     return [`older snapshots of ${name} may have been dropped to make space`];
   await receiver.dropSnapshots();
   const capacity = formatBytes(store.capacityBytes);

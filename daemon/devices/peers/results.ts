@@ -30,6 +30,7 @@ const checkpoint = fields<CheckpointInfo>({
   sizeBytes: amount,
   usedBytes: amount,
   isHeld: flag,
+  droppableAs: code<NonNullable<CheckpointInfo['droppableAs']>>().optional(),
   dropCause: code<NonNullable<CheckpointInfo['dropCause']>>().nullable(),
   uri: replacedBy(null),
 });

@@ -42,8 +42,8 @@ export async function provideSpace(manager: DeviceManager, name: string): Promis
 
 /**
  * Reports that the store is nearly full, and waits until the cluster manager has resized it, so that a burst
- * of writes costs no snapshot. A manager that has no space is awaited only once for each new snapshot,
- * because the writes would otherwise pause again before every snapshot that is dropped.
+ * of writes does not fail. A manager that has no space is awaited only once for each new snapshot,
+ * because every write to the full store would otherwise pause again.
  */
 async function waitForManager(manager: DeviceManager, device: Device): Promise<void> {
   const status = await device.getStoreStatus();
@@ -54,7 +54,8 @@ async function waitForManager(manager: DeviceManager, device: Device): Promise<v
     now?.storeSectors === storeSectors && now.usedBytes >= now.capacityBytes * NEARLY_FULL;
   if (!isPending(status) || unanswered.get(device) === state) return;
   const kind = 'snapshot-store-nearly-full';
-  manager.publish(device.name, { kind, leg: null, usedBytes, capacityBytes });
+  const kept = await device.runner.call('snapshot-list-kept', null);
+  manager.publish(device.name, { kind, leg: null, usedBytes, capacityBytes, kept });
   for (const endMs = performance.now() + GROWTH_WAIT_MS; performance.now() < endMs;) {
     await sleep(POLL_MS);
     if (!isPending(await device.getStoreStatus())) return;

@@ -20,7 +20,7 @@ import {
   type SnapshotCreateReport,
 } from '../../../core/control/snapshots.ts';
 import { BACKUP_LABEL } from '../../../core/control/transfers.ts';
-import { checkCreate, type CreateRequest } from '../../../core/snapshot/checkpoints.ts';
+import { checkCreate, isKept, type CreateRequest } from '../../../core/snapshot/checkpoints.ts';
 import type { Device } from '../device.ts';
 import {
   checkGroup,
@@ -32,7 +32,8 @@ import {
 import { formatStore, resizeWithStore } from '../resize/store.ts';
 import type { DeviceManager } from '../manager.ts';
 
-type CreateArgs = CommandArgs<'snapshot-create'>;
+/** `isUndo` marks the snapshot of what a restore or replication is about to overwrite. */
+type CreateArgs = CommandArgs<'snapshot-create'> & { readonly isUndo?: boolean };
 
 interface NewCheckpoint extends GroupMember {
   readonly isNameGenerated: boolean;
@@ -46,7 +47,7 @@ const storeAdditions = new WeakMap<Device, Promise<void>>();
 export async function createSnapshot(
   manager: DeviceManager,
   device: Device,
-  args: CommandArgs<'snapshot-create'>,
+  args: CreateArgs,
   disconnected: AbortSignal,
 ): Promise<SnapshotCreateReport> {
   const { name, forBackup = false } = args;
@@ -154,6 +155,8 @@ async function findCurrent(member: NewCheckpoint): Promise<Checkpoint | undefine
   if (status?.intent !== null) return undefined;
   const newest = status.checkpoints.findLast(({ label }) => label === request.label);
   if (newest?.sectors !== status.originSectors || newest.kind !== request.kind) return undefined;
+  // A snapshot that may be dropped is no substitute for one that may not.
+  if (request.purpose === undefined && newest.purpose !== undefined) return undefined;
   const currentIds = await device.runner.call('snapshot-list-current', null);
   return currentIds.includes(newest.id) ? newest : undefined;
 }
@@ -175,10 +178,17 @@ async function prepare(
     label,
     timeMs,
     kind: args.bookmark === true ? 'bookmark' : 'snapshot',
+    purpose: choosePurpose(args),
   };
   const existing = snapshot === undefined ? null : await device.getStoreStatus();
   checkRequest(device.name, existing?.checkpoints ?? [], { ...request, ...pickRetention(args) });
   return { device, request, isNameGenerated: snapshot === undefined };
+}
+
+function choosePurpose(args: Omit<CreateArgs, 'name' | 'snapshot'>): Checkpoint['purpose'] {
+  if (args.forBackup === true) return 'backup';
+  if (args.isUndo === true) return 'undo';
+  return hasRetention(args) ? 'policy' : undefined;
 }
 
 /**
@@ -230,6 +240,7 @@ export function describeCheckpoint(
     sizeBytes: sectorsToBytes(sectors),
     usedBytes,
     isHeld,
+    ...(kind === 'snapshot' && !isKept(checkpoint) && { droppableAs: checkpoint.purpose }),
     dropCause,
     uri: kind === 'snapshot' ? manager.options.getUri(`${device}@${name}`) : null,
   };

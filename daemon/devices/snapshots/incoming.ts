@@ -19,7 +19,7 @@ import { randomBytes } from 'node:crypto';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { fallBackOn, ignore, isOperationalError } from '../../../core/base/expected-errors.ts';
-import { pickRetention } from '../../../core/base/retention.ts';
+import { hasRetention, pickRetention } from '../../../core/base/retention.ts';
 import { INCOMING_NAME } from '../../../core/base/snapshots.ts';
 import { formatBytes, sectorsCeil, sectorsToBytes } from '../../../core/base/units.ts';
 import { ControlError, isControlError } from '../../../core/control/error.ts';
@@ -29,11 +29,13 @@ import {
   MAY_MODIFY,
 } from '../../../core/control/commands.ts';
 import {
+  describeKept,
   describeMounts,
+  heldError,
   snapshotError,
   type IncomingReport,
 } from '../../../core/control/snapshots.ts';
-import { BACKUP_LABEL } from '../../../core/control/transfers.ts';
+import { BACKUP_LABEL, REPLICA_LABEL } from '../../../core/control/transfers.ts';
 import { isSnapshot } from '../../../core/snapshot/checkpoints.ts';
 import { toStoreUsage } from '../../engine/running-device/rpc-snapshots.ts';
 import type { Device } from '../device.ts';
@@ -170,6 +172,7 @@ class IncomingTransfer {
       sizeBytes: exported.sizeBytes,
       blockBytes: exported.logicalBlockBytes,
       store: status && toStoreUsage(status),
+      kept: await runner.call('snapshot-list-kept', null),
       checkpoints:
         status?.checkpoints.map((entry) => describeCheckpoint(this.manager, name, entry)) ?? [],
       currentIds: await runner.call('snapshot-list-current', null),
@@ -210,13 +213,18 @@ class IncomingTransfer {
   async dropSnapshots(): Promise<IncomingReport> {
     const { name, runner } = this.device;
     const status = await this.device.getStoreStatus();
-    const held = status?.checkpoints.find(({ isHeld }) => isHeld);
-    if (held !== undefined)
-      throw snapshotError(`make space in ${name}`, name, { code: 'held', checkpoint: held.name });
+    const held = status?.checkpoints.filter(({ isHeld }) => isHeld).map((one) => one.name) ?? [];
+    if (held.length > 0) throw heldError(`make space in ${name}`, name, held);
     const mounts = await runner.call('snapshot-mounts', null);
     if (mounts.length > 0) {
       const reason = `${describeMounts(name, mounts)}. Unmount it first`;
       throw new ControlError('busy', `cannot make space in ${name}: ${reason}`);
+    }
+    const kept = await runner.call('snapshot-list-kept', null);
+    if (kept.length > 0) {
+      const refs = kept.map((one) => shellQuote(`${name}@${one.name}`)).join(' ');
+      const reason = `${describeKept(name, kept)}. To do without, run: dmio snapshot remove ${refs}`;
+      throw new ControlError('no-space', `cannot make space in ${name}: ${reason}`);
     }
     await runner.call('incoming-unpin', null);
     for (const { id } of status?.checkpoints.filter(isSnapshot) ?? [])
@@ -243,7 +251,14 @@ class IncomingTransfer {
     for (let number = 2; taken.has(freeName); number += 1)
       freeName = `${checkpoint.name.slice(0, MAX_NAME_LENGTH - `.${number}`.length)}.${number}`;
     // A snapshot that is received again keeps its name and its retention group.
-    const request = same ?? { ...checkpoint, name: freeName, kind, ...pickRetention(args) };
+    const purpose = hasRetention(args) ? ('policy' as const) : undefined;
+    const request = same ?? {
+      ...checkpoint,
+      name: freeName,
+      kind,
+      purpose,
+      ...pickRetention(args),
+    };
     const { created, removed } = await this.device.runner.call('incoming-commit', request);
     this.undo = {};
     return { name, snapshot: describeCheckpoint(this.manager, name, created), removed };
@@ -256,7 +271,7 @@ class IncomingTransfer {
     const isResuming = (await this.device.getStoreStatus())?.intent?.kind === 'incoming';
     const received = { id: '', name: '', label, timeMs };
     const added = [received];
-    if (!isResuming && preserveAs !== null && (await this.findPreserved()) === undefined)
+    if (!isResuming && preserveAs !== null && (await this.findPreserved(preserveAs)) === undefined)
       added.unshift({ ...received, label: preserveAs, timeMs: Date.now() });
     const expired = await listExpired(this.device, label, args, added);
     return { name, removed: expired.map((entry) => entry.name) };
@@ -320,24 +335,26 @@ class IncomingTransfer {
 
   /**
    * Returns the ID of a snapshot that holds the present content. The snapshot of a running backup is
-   * not used, because that backup could not remove a pinned snapshot.
+   * not used, because that backup could not remove a pinned snapshot. An undo must be dropped last, so a
+   * snapshot under a retention policy only serves for the regular update of a replica.
    */
-  private async findPreserved(): Promise<string | undefined> {
+  private async findPreserved(label: string): Promise<string | undefined> {
     const { checkpoints, currentIds } = await this.describe();
     const newest = checkpoints.findLast(
       (entry) => entry.kind === 'snapshot' && entry.label !== BACKUP_LABEL,
     );
+    if (newest?.droppableAs === 'policy' && label !== REPLICA_LABEL) return undefined;
     return currentIds.find((id) => id === newest?.id);
   }
 
   /** Returns the ID of a snapshot of the present content, which is created if necessary. */
   private async preserve(label: string): Promise<string> {
-    const existingId = await this.findPreserved();
+    const existingId = await this.findPreserved(label);
     if (existingId !== undefined) return existingId;
     const { snapshot } = await createSnapshot(
       this.manager,
       this.device,
-      { name: this.device.name, label },
+      { name: this.device.name, label, isUndo: true },
       NEVER_ABORTED,
     );
     this.undo.snapshotId = snapshot.id;

@@ -4,12 +4,14 @@
  */
 import { ERRNO } from '../../../core/base/errno.ts';
 import { hasRetention, type RetentionPolicy } from '../../../core/base/retention.ts';
-import type {
-  Checkpoint,
-  SnapshotResult,
-  SnapshotStatus,
-  TransferProgress,
-  UnreadableRanges,
+import {
+  NEARLY_FULL,
+  type Checkpoint,
+  type KeptSnapshot,
+  type SnapshotResult,
+  type SnapshotStatus,
+  type TransferProgress,
+  type UnreadableRanges,
 } from '../../../core/base/snapshots.ts';
 import { sectorsFloor, sectorsToBytes } from '../../../core/base/units.ts';
 import { Extent } from '../../../core/block/extent.ts';
@@ -26,6 +28,7 @@ import {
 } from '../../../core/control/snapshots.ts';
 import { BACKUP_LABEL } from '../../../core/control/transfers.ts';
 import {
+  isKept,
   isSnapshot,
   selectExpiredSnapshots,
   type CreateRequest,
@@ -62,6 +65,9 @@ export const SNAPSHOT_CALLS = {
   }),
   'snapshot-mounts': defineCall<null, readonly SnapshotMount[]>(({ top }, _, reply) => {
     reply.done(top.reportMounts().mounts ?? []);
+  }),
+  'snapshot-list-kept': defineCall<null, readonly KeptSnapshot[]>(({ top }, _, reply) => {
+    reply.done(top.layer?.listKept() ?? []);
   }),
   /** Returns the size of the regions that may hold data. */
   'count-written-bytes': defineCall<null, number>(({ mirror }, _, reply) => {
@@ -162,6 +168,18 @@ export const SNAPSHOT_CALLS = {
       layer.setHeld(checkpoint.id, isHeld, (result) => {
         done(result.ok ? { ok: true, value: { ...checkpoint, isHeld } } : result);
       });
+    },
+  ),
+  /** Records that a snapshot is mounted, or no longer is. Writes nothing if it is never dropped anyway. */
+  'snapshot-set-mounted': operation<{ ref: string; isMounted: boolean }, Checkpoint>(
+    (name, { ref, isMounted }) => `record the ${isMounted ? 'mount' : 'unmount'} of ${name}@${ref}`,
+    (layer, { ref, isMounted }, done, parts) => {
+      const checkpoint = requireCheckpoint(parts, ref, isMounted ? 'mount' : 'unmount');
+      const onSet: Done<void> = (result) => {
+        done(result.ok ? { ok: true, value: { ...checkpoint, isMounted } } : result);
+      };
+      if (checkpoint.purpose === undefined) done({ ok: true, value: checkpoint });
+      else layer.setMounted(checkpoint.id, isMounted, onSet);
     },
   ),
   /** Turns the dropped snapshots into ordinary bookmarks, and returns their names. */
@@ -414,8 +432,12 @@ export function getSnapshotSummary({ top }: BuiltDevice): SnapshotSummary | null
     .slice(snapshots.findIndex(({ name }) => name === mounts?.at(-1)?.snapshot) + 1)
     .map(({ name, isHeld }) => ({ name, isHeld }));
   const newest = snapshots.findLast(({ label }) => label !== BACKUP_LABEL);
+  const usage = toStoreUsage(top.layer.getStatus());
+  const held = snapshots.filter(({ isHeld }) => isHeld).map(({ name }) => name);
+  const isNearlyFull = usage.usedBytes >= usage.capacityBytes * NEARLY_FULL;
+  const afterKept = snapshots.slice(snapshots.findLastIndex(isKept) + 1).map(({ name }) => name);
   return {
-    ...toStoreUsage(top.layer.getStatus()),
+    ...usage,
     count,
     bookmarks: checkpoints.length - count,
     newestTimeMs: checkpoints.at(-1)?.timeMs ?? null,
@@ -424,5 +446,7 @@ export function getSnapshotSummary({ top }: BuiltDevice): SnapshotSummary | null
     dropped: listDropped(top.layer).map(({ name }) => name),
     droppedCount: top.droppedCount,
     ...(mounts && { mounts, afterMounts }),
+    ...(held.length > 0 && { held }),
+    ...(isNearlyFull && snapshots.some(isKept) && { kept: top.layer.listKept(), afterKept }),
   };
 }

@@ -52,7 +52,7 @@ export interface TopDeviceOptions extends Pick<TargetEnvironment, 'clock' | 'all
 }
 
 /**
- * What to do with the store when the device starts. `discard` opens it and deletes all checkpoints.
+ * What to do with the store when the device starts. `discard` opens it and deletes all checkpoints, unless one is held.
  * `distrust` keeps them, but counts every block as changed. `none` means that there is no store,
  * or that it has yet to be formatted.
  */
@@ -191,9 +191,9 @@ export class TopDevice implements BlockDevice {
     });
   }
 
-  /** Drops or distrusts the checkpoints. */
+  /** Drops or distrusts the checkpoints. A hold rules out the drop. */
   private handleExternalWrite(layer: SnapshotLayer): void {
-    const isKept = this.storeStart === 'distrust';
+    const isKept = this.storeStart === 'distrust' || layer.checkpoints.some(({ isHeld }) => isHeld);
     const done: Done<void> = (result) => {
       if (!result.ok) {
         layer.close(() => this.finishLoading(null, result.failure));
@@ -329,7 +329,7 @@ export class TopDevice implements BlockDevice {
     return snapshots.filter(({ id }) => names.includes(`${this.name}@${id}`));
   }
 
-  /** Returns the mounts for a status or an event, where they are absent if there are none. */
+  /** Returns the mounts for a status, where they are absent if there are none. */
   reportMounts(): { mounts?: SnapshotMount[] } {
     const mounts = this.listMounted().flatMap(({ id, name }) =>
       this.mountEntries
@@ -367,11 +367,7 @@ export class TopDevice implements BlockDevice {
       isLowerFailed: this.options.isMirrorFailed,
       hasWritebackError: this.options.hasWritebackError,
       randomU32: () => randomInt(2 ** 32),
-      listPinnedIds: () => this.listMounted().map(({ id }) => id),
-      onEvent: (event) => {
-        const mounts = event.kind === 'snapshot-store-nearly-full' && this.reportMounts();
-        this.report({ ...event, ...mounts, leg: null });
-      },
+      onEvent: (event) => this.report({ ...event, leg: null }),
       requestSpace: (done) => {
         this.spaceRequests.push(done);
         // The control thread takes no requests for a device that is still loading its store.

@@ -1,6 +1,6 @@
 /*
  * The list of the snapshots that `dmio snapshot mount` has mounted on this host. `dmio` writes the list,
- * and the daemon reads it whenever it is about to give up a snapshot.
+ * and the daemon reads it before a command or retention removes a snapshot.
  *
  * The list is in /run, so it lasts exactly as long as the mounts: it survives a restart of the daemon, and
  * ends with a reboot. Each entry is a symbolic link `OVERLAY.DEVICE@ID` to the mount point, because a link

@@ -43,8 +43,10 @@ export const SNAPSHOT_HANDLERS = {
     await manager.context.store.cache.flush();
     return null;
   },
-  'snapshot-hold': async ({ name, snapshot: ref, isHeld }, { manager, device }) => {
-    const changed = await device.runner.call('snapshot-hold', { ref, isHeld });
+  'snapshot-hold': async ({ name, snapshot: ref, isHeld, forMount }, { manager, device }) => {
+    const changed = await (forMount === true
+      ? device.runner.call('snapshot-set-mounted', { ref, isMounted: isHeld })
+      : device.runner.call('snapshot-hold', { ref, isHeld }));
     const listed = (await device.getStoreStatus())?.checkpoints.find(({ id }) => id === changed.id);
     return { name, snapshot: describeCheckpoint(manager, name, { ...listed, ...changed }) };
   },

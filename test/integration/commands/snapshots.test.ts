@@ -198,10 +198,10 @@ describeOnEachEngine((engine) => {
     await expectSnapshotIntact([[0, 2]]);
   });
 
-  it('drops the oldest snapshot when the store is full, and fails only its readers', async () => {
+  it('drops a snapshot under --keep when the store is full, and fails only its readers', async () => {
     await create('--snapshot-space', '2M');
     await write(1, 0, 4);
-    await ok('snapshot create data@mon');
+    await ok('snapshot create data@mon --label daily --keep 7');
     const reader = await connect('data@mon');
     expect(await readSector(reader)).toBe(0);
     await write(2, 0, 4);
@@ -349,7 +349,7 @@ describe('with the default engine', () => {
       }
       await ok('snapshot create data@mon');
       await write(2, 0, 8);
-      expect((await dmio('status')).stdout).not.toContain('will lose snapshots');
+      expect((await dmio('status')).stdout).not.toContain('writes will fail');
       await stop();
       if (state === 'missing') renameSync('b.away', 'b.img');
       await start();
@@ -370,7 +370,7 @@ describe('with the default engine', () => {
     );
     await ok('snapshot create data@mon');
     await ok('leg fail data 1');
-    expect((await dmio('status')).stdout).toMatch(/will lose snapshots.* is failed/);
+    expect((await dmio('status')).stdout).toMatch(/store cannot grow while .* is failed/);
     await expectError({ code: 'busy' }, 'resize data --snapshot-space 8M');
   });
 
@@ -380,7 +380,7 @@ describe('with the default engine', () => {
     await ok('snapshot create data@mon');
     await write(2, 0, 3);
     expect(await ok('status')).toMatch(
-      /will lose snapshots.*reached its limit[^]*dmio resize data/,
+      /writes will fail.*data@mon \(3 MiB\).*reached its limit[^]*dmio resize data/,
     );
     await ok('resize data --snapshot-space 8M');
     expect(await ok('status')).not.toContain('will lose snapshots');

@@ -439,7 +439,7 @@ const HOLD_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  holdMutant('drop the oldest snapshot even if it is held', 2, () =>
+  holdMutant('drop the oldest snapshot even if it is manual or held', 2, () =>
     patchMethod<Store, [Checkpoint[], string]>(
       Store.prototype,
       'dropSnapshots',

@@ -4,7 +4,7 @@
  * a tag, and 0 stands for zeros. A read is checked against the possible tags and then narrows them.
  */
 
-import type { Checkpoint } from '../../../core/base/snapshots.ts';
+import { SNAPSHOT_PURPOSES, type Checkpoint } from '../../../core/base/snapshots.ts';
 import { Extent } from '../../../core/block/extent.ts';
 import type { SnapshotLayer } from '../../../core/snapshot/layer.ts';
 import { SLOT } from '../../../core/snapshot/exceptions.ts';
@@ -54,6 +54,7 @@ export interface CheckpointModel {
   /** What the layer must still have. Null unless creation was acknowledged and not undone. */
   required: Checkpoint['kind'] | null;
   isRemovalAcknowledged: boolean;
+  readonly purpose?: Checkpoint['purpose'];
   /** Whether the snapshot must be held. Null while a change may or may not have taken effect. */
   isHeld?: boolean | null;
   /** What is known about a drop: `seen` until the operator acknowledges it. */
@@ -174,18 +175,27 @@ export class SnapshotModel {
         throw new SimFailure('holds', `the hold of ${name} has changed`);
       if (known.loss === (dropCause === null ? 'seen' : 'acknowledged'))
         throw new SimFailure('holds', `the record of the loss of ${name} has changed`);
+      if (dropCause !== null && known.loss === undefined) this.checkDroppable(id);
       if (dropCause !== null) known.loss ??= 'seen';
     }
+  }
+
+  /** Checks that a snapshot which has been dropped was neither manual nor held. */
+  checkDroppable(id: string): void {
+    const known = this.checkpoints.get(id);
+    if (known?.purpose === undefined || known.isHeld === true)
+      throw new SimFailure('holds', `${id} was dropped, although it had to be kept`);
   }
 
   /**
    * Checks the order of drops, right after a full store has dropped the snapshot `id`. No slot may
    * remain that only snapshots of an earlier class have been reading.
    */
-  checkDrop(layer: SnapshotLayer, id: string, wasHeld: boolean): void {
-    const rank = (label: string, isHeld: boolean): number => (isHeld ? 2 : Number(label === ''));
+  checkDrop(layer: SnapshotLayer, id: string): void {
+    const rank = (purpose: Checkpoint['purpose']): number =>
+      purpose === undefined ? Infinity : SNAPSHOT_PURPOSES.indexOf(purpose);
     const { intent, checkpoints } = layer;
-    const dropped = rank(layer.find(id)?.label ?? '', wasHeld);
+    const dropped = rank(this.checkpoints.get(id)?.purpose);
     const { tables, pending } = Reflect.get(layer, 'store') as Store;
     const snapshots = [...checkpoints, ...(pending === null ? [] : [pending])].filter(
       (other) => other.kind === 'snapshot' || other.id === id,
@@ -193,14 +203,14 @@ export class SnapshotModel {
     const isEarlier = (other: Checkpoint): boolean =>
       other.id !== id &&
       other.id !== intent?.snapshotId &&
-      rank(other.label, other.isHeld) < dropped;
+      !other.isHeld &&
+      rank(other.purpose) < dropped;
     for (const [slot, kind] of tables.exceptions.kinds.entries()) {
       const { firstEra, lastEra } = tables.exceptions.get(slot);
       const readers = snapshots.filter(({ era }) => firstEra <= era && era <= lastEra);
       if (kind !== SLOT.FREE && readers.length > 0 && readers.every(isEarlier))
         throw new SimFailure('holds', `${id} went before ${readers[0]?.name}`);
     }
-    if (wasHeld && intent !== null) throw new SimFailure('holds', `a command cost the held ${id}`);
   }
 
   /** Checks that the layer reports every sector in which the two states must differ. */

@@ -8,9 +8,11 @@
  * - `changes`: Every changed-block map contains all changes.
  * - `origin`, `rollback`: The origin loses no write, and a partial rollback is never visible.
  * - `checkpoints`, `transfer`: Acknowledged operations survive a crash.
- * - `holds`: Holds and unacknowledged losses survive a crash, and a full store drops held snapshots last.
+ * - `holds`: Holds and unacknowledged losses survive a crash. Only the snapshots that dmiod has taken are
+ *   dropped, in the order of their purposes, and never while they are held.
  * - `space` (space.ts): A slot is used only for data that a snapshot needs and the origin lacks.
- * - `errors`: Clients get no errors unless the whole lower device fails.
+ * - `errors`: Clients get no errors unless the whole lower device fails, or the store cannot preserve a
+ *   snapshot that is never dropped.
  */
 
 import { Prng } from '../../support/util/prng.ts';
@@ -33,6 +35,7 @@ import { getOpenDevice, SPOT_SECTORS, Workload } from './workload.ts';
 
 const TURNS = 300;
 const BURSTS = 30;
+const PURPOSES = [undefined, 'policy', 'policy', 'backup', 'undo'] as const;
 const MAX_WAIT_MS = 600_000;
 /** The failures that an operation may report although nothing is broken. */
 const REFUSALS = [
@@ -46,7 +49,7 @@ const REFUSALS = [
 ];
 
 /**
- * `holds` adds labels, holds and the acknowledgment of losses. `bursts` only takes snapshots, and
+ * `holds` adds manual snapshots, other purposes, holds and the acknowledgment of losses. `bursts` only takes snapshots, and
  * crashes among the first writes after each, while several batches of copies overlap. `windows` copies
  * ahead of the writers as a large store does, and skips the flushes of an unchanged origin.
  * `unzeroed` runs on used disks.
@@ -285,12 +288,18 @@ class SnapshotScenario {
     const request = {
       id: makeUuid(number),
       name: `c${number}`,
-      label: this.variant === 'holds' ? this.prng.pick(['', 'hourly']) : '',
+      label: '',
+      purpose: this.variant === 'holds' ? this.prng.pick(PURPOSES) : 'policy',
       timeMs: 0,
       kind,
     } as const;
     const content = model.beginRecording();
-    const checkpoint: CheckpointModel = { content, required: null, isRemovalAcknowledged: false };
+    const checkpoint: CheckpointModel = {
+      content,
+      required: null,
+      isRemovalAcknowledged: false,
+      purpose: request.purpose,
+    };
     model.checkpoints.set(request.id, checkpoint);
     const done = this.expect<Checkpoint>(`create ${kind} ${request.name}`, ({ ok }) => {
       model.endRecording(content, false);
@@ -347,11 +356,13 @@ class SnapshotScenario {
   private onEvent(event: SnapshotEvent): void {
     this.log(JSON.stringify(event));
     this.model.hasLostChunks ||= event.kind === 'snapshot-store-damaged';
-    if (event.kind !== 'snapshot-dropped' || event.cause !== 'store-full') return;
+    if (event.kind !== 'snapshot-dropped') return;
+    this.model.checkDroppable(event.id);
+    if (event.cause !== 'store-full') return;
     const known = this.model.checkpoints.get(event.id);
     if (known !== undefined) known.loss = 'seen';
     if (this.opened === null) return;
-    this.model.checkDrop(this.opened, event.id, event.wasHeld);
+    this.model.checkDrop(this.opened, event.id);
     this.space.checkNoneUnused();
   }
 

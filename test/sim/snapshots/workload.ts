@@ -11,6 +11,7 @@ import { Bio } from '../../../core/block/bio.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { Extent, EXTENT_FLAG } from '../../../core/block/extent.ts';
 import { hasData, opName, REQ_OP, type ReqOp } from '../../../core/block/op.ts';
+import { isKept } from '../../../core/snapshot/checkpoints.ts';
 import type { Range } from '../../../core/snapshot/io.ts';
 import type { SnapshotLayer } from '../../../core/snapshot/layer.ts';
 import { SimFailure } from '../harness/failure.ts';
@@ -84,6 +85,7 @@ export class Workload {
     const tag = op === REQ_OP.WRITE ? (this.lastTag += 1) : 0;
     if (op !== REQ_OP.READ) model.beginWrite(sector, sectors, tag);
     this.inFlight += 1;
+    const hadKept = layer.checkpoints.some(isKept);
     if (op === REQ_OP.WRITE) this.unanswered.add(request);
     this.submit(getOpenDevice(layer), { op, sector, sectors, tag }, (errno, observation) => {
       this.inFlight -= 1;
@@ -95,7 +97,9 @@ export class Workload {
       const isUnsupported = errno === ERRNO.EOPNOTSUPP && !hasData(op);
       // A transfer can run out of space, and fails instead of dropping snapshots.
       const isTransferError = isIncoming && (errno === ERRNO.ENOSPC || model.hasStoreFaults);
-      if (!isUnsupported && !isTransferError) this.checkErrno(op, errno);
+      const hasKept = op !== REQ_OP.READ && (hadKept || layer.checkpoints.some(isKept));
+      const protectsSnapshot = hasKept && (errno === ERRNO.ENOSPC || model.hasStoreFaults);
+      if (!isUnsupported && !isTransferError && !protectsSnapshot) this.checkErrno(op, errno);
     });
   }
 

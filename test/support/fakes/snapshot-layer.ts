@@ -13,8 +13,10 @@ import { REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 import type { CreateRequest } from '../../../core/snapshot/checkpoints.ts';
 import { SnapshotLayer } from '../../../core/snapshot/layer.ts';
 import { findEndSector } from '../../../core/snapshot/layout.ts';
+import { SPACE_WAIT_MS } from '../../../core/snapshot/space.ts';
 import type { SnapshotOptions } from '../../../core/snapshot/store.ts';
 import type { Done } from '../../../core/snapshot/task.ts';
+import { sendBio } from '../util/submit-bio.ts';
 import { ManualClock } from './manual-clock.ts';
 import { createManualLoop, runUntilIdle } from './manual-loop.ts';
 import { MemoryDevice } from './memory-device.ts';
@@ -144,6 +146,24 @@ export class SnapshotFixture {
       chunk,
       new Uint8Array(count * CHUNK_BYTES).fill(value),
     );
+  }
+
+  /** Like `write`, but returns a list that receives the errno once the write has completed. */
+  startWrite(chunk: number, value: number, count = 1): number[] {
+    const results: number[] = [];
+    const bytes = new Uint8Array(count * CHUNK_BYTES).fill(value);
+    const request = { sector: chunk * CHUNK_SECTORS, bytes };
+    sendBio(this.layer, REQ_OP.WRITE, request, (errno) => results.push(errno));
+    runUntilIdle(this.loop);
+    return results;
+  }
+
+  /** Like `write`, but lets the time pass for which a write waits for space. */
+  writeOrWait(chunk: number, value: number, count = 1): number | undefined {
+    const results = this.startWrite(chunk, value, count);
+    if (results.length === 0) this.clock.advance(SPACE_WAIT_MS);
+    runUntilIdle(this.loop);
+    return results[0];
   }
 
   /** Returns the values of `count` chunks of a snapshot or device, or the errno of the read. */

@@ -22,7 +22,7 @@ class Populated extends SnapshotFixture {
     super({ chunks: 200 });
     this.write(0, 1, 2);
     this.create('mark', { kind: 'bookmark' });
-    this.create('mon');
+    this.create('mon', { purpose: 'policy' });
     this.write(0, 2);
     const geometry = { maxOriginSectors: this.originSectors, endSector: this.disk.sectors };
     this.layout = computeLayout({ ...geometry, chunkSectors: CHUNK_SECTORS });
@@ -193,6 +193,7 @@ describe('the header', () => {
         era: i + 1,
         sectors: 2 ** 35,
         isHeld: i % 2 === 0,
+        purpose: 'undo' as const,
         dropCause: null,
       },
     }));
@@ -209,6 +210,12 @@ describe('the header', () => {
     encodeHeader(header, bytes);
     const place = { originSectors: 2 ** 35, lowerSectors: 2 ** 36, logicalBlockSectors: 8 };
     expect(decodeHeader(bytes, place)).toEqual(header);
+    // An earlier release writes the same fields, and nothing behind them.
+    bytes.fill(0, new DataView(bytes.buffer).getUint32(16, true));
+    expect(decodeHeader(bytes, place)).toEqual({
+      ...header,
+      checkpoints: checkpoints.map(({ purpose: _, ...rest }) => rest),
+    });
   });
 });
 

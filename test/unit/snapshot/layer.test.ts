@@ -60,7 +60,7 @@ describe('snapshots', () => {
   it('are dropped oldest first when the store is full, without an error for the writer', () => {
     const f = new SnapshotFixture({ slots: 5 });
     f.write(0, 9, 3);
-    const mon = f.create('mon');
+    const mon = f.create('mon', { purpose: 'policy' });
     const view = f.layer.openView('mon') ?? f.layer;
     f.write(0, 1, 3);
     f.create('tue');
@@ -96,41 +96,38 @@ describe('snapshots', () => {
     expect(f.names).toEqual(['manual', '#h1', 'h2', 'h3']);
   });
 
-  it('are dropped in the order scheduled, manual, held', () => {
+  it('are dropped in the order policy, backup, undo', () => {
     const f = new SnapshotFixture({ slots: 5 });
     f.write(0, 1, 10);
-    f.create('held', { label: 'hourly' });
-    f.run((done) => f.layer.setHeld('held', true, done));
-    f.create('manual');
-    for (const name of ['h1', 'h2']) f.create(name, { label: 'hourly' });
+    f.create('undo', { purpose: 'undo' });
+    f.create('backup', { purpose: 'backup' });
+    for (const name of ['h1', 'h2']) f.create(name, { purpose: 'policy' });
     f.reopen();
     expect(f.write(0, 2, 10)).toBe(0);
-    expect(f.events.filter(({ kind }) => kind === 'snapshot-dropped')).toMatchObject([
-      ...['h1', 'h2', 'manual'].map((name) => ({ name, wasHeld: false })),
-      { name: 'held', wasHeld: true },
-    ]);
+    expect(f.events.filter(({ kind }) => kind === 'snapshot-dropped')).toMatchObject(
+      ['h1', 'h2', 'backup', 'undo'].map((name) => ({ name })),
+    );
   });
 
   it('are dropped only if that helps to free a slot', () => {
     const f = new SnapshotFixture({ slots: 5 });
     f.write(0, 1, 10);
-    f.create('old');
+    f.create('old', { purpose: 'undo' });
     f.write(0, 2, 4);
-    for (const name of ['h1', 'h2']) f.create(name, { label: 'hourly' });
+    for (const name of ['h1', 'h2']) f.create(name, { purpose: 'policy' });
     expect(f.write(5, 3, 3)).toBe(0);
     expect(f.names).toEqual(['#old', 'h1', 'h2']);
   });
 
   it.each([
-    ['needs no further slot', 0, ['held', '#h1']],
-    ['has to go anyway', 7, ['#held', 'h1']],
-  ])('are not dropped in vain if a held one fills the store and %s', (_, chunk, names) => {
+    ['needs no further slot', 0, ['undo', '#h1']],
+    ['has to go anyway', 7, ['#undo', 'h1']],
+  ])('are not dropped needlessly if an undo fills the store and %s', (_, chunk, names) => {
     const f = new SnapshotFixture({ slots: 5 });
     f.write(0, 1, 10);
-    f.create('held');
-    f.run((done) => f.layer.setHeld('held', true, done));
+    f.create('undo', { purpose: 'undo' });
     f.write(0, 2, 5);
-    f.create('h1', { label: 'hourly' });
+    f.create('h1', { purpose: 'policy' });
     expect(f.write(chunk, 3)).toBe(0);
     expect(f.names).toEqual(names);
   });

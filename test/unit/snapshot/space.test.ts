@@ -2,6 +2,7 @@
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
+import type { CreateRequest } from '../../../core/snapshot/checkpoints.ts';
 import { SnapshotLayer } from '../../../core/snapshot/layer.ts';
 import { computeLayout } from '../../../core/snapshot/layout.ts';
 import { ManualClock } from '../../support/fakes/manual-clock.ts';
@@ -19,6 +20,8 @@ import {
 import { sendBio } from '../../support/util/submit-bio.ts';
 
 const repeat = (value: number, count: number): number[] => new Array<number>(count).fill(value);
+
+const POLICY = { purpose: 'policy' } as const;
 
 class Fixture extends SnapshotFixture {
   get usedSlots(): number {
@@ -118,26 +121,26 @@ describe('chunks of zeros', () => {
   });
 });
 
-describe('a snapshot that the owner has pinned', () => {
-  /** Returns a store of 4 slots in which `old` and `new` each have one, and `mon` is pinned. */
-  function createPinned(): Fixture {
+describe.each(['manual', 'held', 'mounted'])('a %s snapshot', (reason) => {
+  /** Returns a store of 4 slots in which `old` and `new` each have one, and only `mon` must be kept. */
+  function createKept(): Fixture {
     const f = new Fixture({ slots: 4 });
     f.write(0, 1, 20);
-    f.create('old');
+    f.create('old', POLICY);
     f.write(10, 2);
-    const { id } = f.create('mon');
+    f.create('mon', reason === 'manual' ? { label: 'hourly' } : POLICY);
+    if (reason === 'held') f.run((done) => f.layer.setHeld('mon', true, done));
+    if (reason === 'mounted') f.run((done) => f.layer.setMounted('mon', true, done));
     f.write(0, 3);
-    f.create('new');
-    f.run((done) => f.layer.setHeld('new', true, done));
+    f.create('new', { purpose: 'undo' });
     f.write(0, 4);
-    f.extraOptions = { listPinnedIds: () => [id] };
     f.reopen();
     return f;
   }
 
   it('outlasts all others, makes writes fail, and can be rolled back to in a full store', () => {
-    const f = createPinned();
-    expect([1, 2, 3, 4].map((chunk) => f.write(chunk, 5))).toEqual([0, 0, 0, ERRNO.ENOSPC]);
+    const f = createKept();
+    expect([1, 2, 3, 4].map((chunk) => f.writeOrWait(chunk, 5))).toEqual([0, 0, 0, ERRNO.ENOSPC]);
     expect(f.names).toEqual(['#old', 'mon', '#new']);
     expect([f.write(1, 6), f.write(30, 6)]).toEqual([0, 0]);
     expect(f.read('mon', 0, 10)).toEqual(repeat(1, 10));
@@ -145,16 +148,30 @@ describe('a snapshot that the owner has pinned', () => {
     expect([f.read(f.layer, 0, 10), f.usedSlots]).toEqual([repeat(1, 10), 0]);
   });
 
-  it('is dropped once the pin has ended', () => {
-    const f = createPinned();
-    expect(f.write(0, 5, 10)).toBe(ERRNO.ENOSPC);
-    f.extraOptions = {};
-    f.reopen();
-    expect([f.write(0, 5, 10), f.names]).toEqual([0, ['#old', '#mon', '#new']]);
+  it('is listed with the slots that it shares with later snapshots', () => {
+    const f = createKept();
+    f.write(1, 5);
+    expect(f.layer.listKept()).toEqual([{ name: 'mon', usedBytes: 2 * CHUNK_BYTES }]);
+  });
+
+  it('lets a waiting write proceed once it is given up', () => {
+    const f = createKept();
+    const results = f.startWrite(0, 5, 10);
+    expect(results).toEqual([]);
+    if (reason === 'manual') f.remove('mon');
+    if (reason === 'held') f.run((done) => f.layer.setHeld('mon', false, done));
+    if (reason === 'mounted') f.run((done) => f.layer.setMounted('mon', false, done));
+    expect([results, f.names]).toEqual([[0], ['#old', '#mon', '#new']]);
+  });
+
+  it('makes only the first write to the full store wait', () => {
+    const f = createKept();
+    expect(f.writeOrWait(0, 5, 10)).toBe(ERRNO.ENOSPC);
+    expect(f.startWrite(0, 5, 10)).toEqual([ERRNO.ENOSPC]);
   });
 
   it.each([ERRNO.ENOSPC, ERRNO.EIO])('survives error %i of the writes to the slots', (errno) => {
-    const f = createPinned();
+    const f = createKept();
     const submit = f.disk.submit.bind(f.disk);
     const geometry = { chunkSectors: CHUNK_SECTORS, maxOriginSectors: f.originSectors };
     const { slotsSector, tablesSector } = computeLayout({ ...geometry, endSector: f.disk.sectors });
@@ -166,7 +183,7 @@ describe('a snapshot that the owner has pinned', () => {
       bio.error = errno;
       f.loop.defer(bio);
     };
-    expect(f.write(1, 5)).toBe(errno);
+    expect(f.writeOrWait(1, 5)).toBe(errno);
     expect(f.read('mon', 0, 10)).toEqual(repeat(1, 10));
   });
 });
@@ -273,7 +290,7 @@ describe('freed slots', () => {
     f.extraOptions = { isPreallocated };
     f.reopen();
     f.write(0, 1, 20);
-    f.create('mon');
+    f.create('mon', POLICY);
     f.write(0, 2, 5);
     return f;
   }
@@ -395,7 +412,7 @@ describe('a store without snapshots', () => {
 
 describe('a full store', () => {
   /** Starts a write of 30 chunks of data into a store of 8 slots. */
-  function overfill(limitSectors: number) {
+  function overfill(limitSectors: number, request: Partial<CreateRequest> = POLICY) {
     const f = new Fixture({ slots: 8, spareSectors: 8000 });
     const requests: (() => void)[] = [];
     const results: number[] = [];
@@ -404,7 +421,7 @@ describe('a full store', () => {
     f.run((done) => f.layer.setLimit(limitSectors, done));
     f.reopen();
     f.write(0, 1, 30);
-    f.create('mon');
+    f.create('mon', request);
     const bytes = new Uint8Array(30 * CHUNK_BYTES).fill(2);
     sendBio(f.layer, REQ_OP.WRITE, { sector: 0, bytes }, (errno) => results.push(errno));
     runUntilIdle(f.loop);
@@ -449,12 +466,24 @@ describe('a full store', () => {
     if (isRefused) requests[0]?.();
     else f.clock.advance(20_000);
     runUntilIdle(f.loop);
-    f.create('tue');
+    f.create('tue', POLICY);
     const results: number[] = [];
     const bytes = new Uint8Array(30 * CHUNK_BYTES).fill(3);
     sendBio(f.layer, REQ_OP.WRITE, { sector: 0, bytes }, (errno) => results.push(errno));
     runUntilIdle(f.loop);
     expect([requests.length, results]).toEqual([requestCount, expected]);
+  });
+
+  it('fails no write for a manual snapshot while a slow disk delays the growth', () => {
+    const { f, requests, results } = overfill(5000, {});
+    for (let seconds = 0; seconds < 60; seconds += 1) {
+      f.clock.advance(1000);
+      runUntilIdle(f.loop);
+    }
+    f.grow(f.originSectors, 40 * CHUNK_SECTORS);
+    requests[0]?.();
+    runUntilIdle(f.loop);
+    expect([results, f.names]).toEqual([[0], ['mon']]);
   });
 
   it('does not ask for space beyond its limit', () => {
