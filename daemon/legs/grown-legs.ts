@@ -14,7 +14,7 @@ import { shellQuote } from '../../core/control/shell-quote.ts';
 import { chooseMetadataEnd } from '../../core/mirror/format/layout.ts';
 import { readDiskSectors } from '../host/files/block-device-info.ts';
 import { FileDevice } from '../host/files/file-device.ts';
-import type { DeviceRecordWriter } from '../state/device-record.ts';
+import { isManagedExternally, type DeviceRecordWriter } from '../state/device-record.ts';
 import type { StateStore } from '../state/store.ts';
 import { canExtend, isLegFile } from './extendable.ts';
 import { computeDefaultCapacity } from './margin.ts';
@@ -119,7 +119,8 @@ export function computeSpareBytes(
 ): number | undefined {
   const { currentLegs, recordWriter } = device;
   const { spec, mirror } = recordWriter.current;
-  if (spec.kind !== 'mirror') return undefined;
+  // A cluster manager extends the files behind its exports.
+  if (spec.kind !== 'mirror' || isManagedExternally(recordWriter.current)) return undefined;
   const fixed = currentLegs.openPaths.filter((path) => !canExtend(device, path));
   const capacities = fixed.map((path) => {
     const offset = currentLegs.getDataOffset(path);

@@ -274,10 +274,7 @@ export class LocalVolume implements protocol.Ports {
     hasLegChanges: boolean,
   ): LaneTask[] {
     const needsContent = !volume.status.provisioned || rules.needsSnapshotUpdate(volume, mirror);
-    // A mirror with a single leg is always `degraded`.
-    const isInSync = mirror.resync === null && mirror.legs.every((leg) => leg.state === 'in-sync');
-    const needsResize =
-      (rules.needsResize(volume, mirror) || rules.needsShrink(volume, mirror)) && isInSync;
+    const needsResize = rules.planResize(volume, mirror) !== undefined;
     const isScrubbing = [...devices.values()].some(({ scrub }) => scrub?.state === 'running');
     const needsScrub = rules.needsScrub(volume, mirror, Date.now()) && !isScrubbing;
     const cleared = !hasLegChanges && !needsContent && !needsResize && { error: '' };
@@ -569,9 +566,11 @@ export class LocalVolume implements protocol.Ports {
 
   /** Fails until the agents of all legs have grown their files. */
   private async resize({ volume, mirror }: PrimaryView): Promise<void> {
-    if (rules.needsShrink(volume, mirror)) return this.shrinkStore(volume, mirror);
-    if (!rules.needsResize(volume, mirror)) return;
-    const sizes = { sizeBytes: volume.spec.sizeBytes, ...toStoreArgs(volume) };
+    const action = rules.planResize(volume, mirror);
+    if (action === 'shrink-store') return this.shrinkStore(volume, mirror);
+    if (action === undefined) return;
+    const sizeBytes = action === 'grow' ? volume.spec.sizeBytes : (mirror.sizeBytes ?? undefined);
+    const sizes = { sizeBytes, ...toStoreArgs(volume) };
     await this.context.daemon.call('resize', { name: this.name, ...sizes });
   }
 
@@ -637,8 +636,10 @@ export class LocalVolume implements protocol.Ports {
     return store.checkpoints;
   }
 
+  /** Leaves a held snapshot alone, until an administrator releases it. */
   private async removeSnapshots(isUnwanted: (checkpoint: CheckpointInfo) => boolean) {
-    for (const { id } of (await this.listCheckpoints()).filter(isUnwanted)) {
+    const checkpoints = await this.listCheckpoints();
+    for (const { id } of checkpoints.filter((one) => !one.isHeld && isUnwanted(one))) {
       const args = { name: this.name, snapshot: id, keepBookmark: false, force: true };
       await ignoreCode('no-snapshot', this.context.daemon.call('snapshot-remove', args));
     }
@@ -655,7 +656,7 @@ export class LocalVolume implements protocol.Ports {
     );
     if (shortage === undefined) return;
     await this.removeSnapshots((checkpoint) => {
-      if (!rules.isOtherSnapshot(checkpoint) || checkpoint.isHeld) return false;
+      if (!rules.isOtherSnapshot(checkpoint)) return false;
       log.warn({ volume: this.name }, `removing snapshot ${checkpoint.name}, because ${shortage}`);
       return true;
     });

@@ -126,6 +126,7 @@ export const volumeStatusSchema = z.object({
   wantedStoreBytes: count.default(0).describe('The size that a nearly full store asks for.'),
   snapshots: z.record(z.string(), snapshotSchema).default({}),
   hasOtherSnapshots: z.boolean().optional().describe('Snapshots have been taken with dmio.'),
+  hasHolds: z.boolean().optional().describe('A snapshot is held, so the volume is not deleted.'),
   scrubTimeMs: count.default(0).describe('When the last scrub began, or the volume was created.'),
   corruptBytes: count.default(0).describe('The corruption that the last scrub could not repair.'),
   failure: z.string().default('').describe('Why the mirror serves no I/O.'),

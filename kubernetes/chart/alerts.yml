@@ -61,7 +61,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The snapshot store of volume {{ or $labels.claim $labels.volume }} cannot grow
-          description: The oldest snapshot is lost when the store is full. Delete snapshots, or add space on the nodes of the legs.
+          description: Writes to the volume fail when the store is full. Delete snapshots, or add space on the nodes of the legs.
 
       - alert: DmiodNodeUnhealthy
         # Every node with a single-leg volume is unsafe to stop, and a node that only stores legs need not attach volumes.

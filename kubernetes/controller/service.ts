@@ -209,7 +209,7 @@ export class ControllerService {
     if (!reported.lost) return reported.sizeBytes;
     throw new DriverError(
       'NOT_FOUND',
-      `snapshot ${name}@${snapshot} is lost, because its store was full or damaged. Use another snapshot`,
+      `snapshot ${name}@${snapshot} is lost, because its store was damaged. Use another snapshot`,
     );
   }
 

@@ -285,6 +285,9 @@ export function summarize(volume: Volume, nodes: Nodes): Summary {
     volume.metadata['deletionTimestamp'] !== undefined && !spec.deleted
       ? 'The object stays as long as its data. To delete both, delete the claim or set spec.deleted'
       : '',
+    spec.deleted && status.hasHolds === true
+      ? 'The deletion waits until dmio has released the held snapshots'
+      : '',
     lost.length > 0 ? `These snapshots are lost: ${lost.join(', ')}` : '',
     status.corruptBytes > 0
       ? `The last scrub could not repair ${status.corruptBytes} bytes. Restore the data from a backup`

@@ -198,8 +198,6 @@ export function planLegFile(
     return mirror !== undefined || isNodeReady(nodes, volume.status.primary) ? undefined : 'delete';
   // A new file for a member would have forgotten its writer epoch, so the leg is replaced instead.
   if (device === undefined) return state === undefined ? 'create' : undefined;
-  // An unlisted member first rejoins at its old size, because the mirror cannot grow without it anyway.
-  if (state !== undefined && !volume.status.inSync.includes(leg.id)) return undefined;
   const isTooSmall = (device.sizeBytes ?? Infinity) < computeLegBytes(volume);
   return isTooSmall && isServing(device) && !isLegLost(nodes, leg) ? 'grow' : undefined;
 }
@@ -272,6 +270,10 @@ export function reportMirror(volume: Volume, mirror: DeviceStatus): Partial<Volu
     store !== null && store.usedBytes > STORE_GROW_FRACTION * store.capacityBytes;
   const stepBytes = Math.min(storeBytes, volume.spec.sizeBytes);
   const nextBytes = Math.min(storeBytes + stepBytes, computeMaxStoreBytes(volume));
+  const hasHolds = store?.held !== undefined;
+  // A store that is still loading says nothing about holds, and a deletion that has begun cannot stop.
+  const changesHolds =
+    store !== null && !isDisposable(volume) && hasHolds !== (volume.status.hasHolds ?? false);
   return {
     resyncing: resyncing.map(({ leg }) => parseLegId(leg)).sort(),
     resync: percent === null ? '' : `${percent}%`,
@@ -280,19 +282,27 @@ export function reportMirror(volume: Volume, mirror: DeviceStatus): Partial<Volu
     ...(mirror.scrub?.state === 'done' && { corruptBytes: mirror.scrub.mismatchedBytes }),
     storeBytes: Math.max(computeStoreBytes(volume), storeBytes),
     wantedStoreBytes: isNearlyFull ? nextBytes : 0,
+    ...(changesHolds && { hasHolds }),
   };
 }
 
-/** Returns true if the mirror or its store is smaller than the volume asks for. */
-export function needsResize(volume: Volume, mirror: DeviceStatus): boolean {
+/** Returns the next change of the mirror's size. Only the store grows while a leg is not in sync. */
+export function planResize(
+  volume: Volume,
+  mirror: DeviceStatus,
+): 'grow' | 'grow-store' | 'shrink-store' | undefined {
+  // A mirror with a single leg is always `degraded`.
+  const areAllInSync =
+    mirror.resync === null && mirror.legs.every(({ state }) => state === 'in-sync');
+  if (areAllInSync && needsShrink(volume, mirror)) return 'shrink-store';
+  if (areAllInSync && (mirror.sizeBytes ?? 0) < volume.spec.sizeBytes) return 'grow';
   const storeBytes = mirror.snapshots?.storeBytes ?? 0;
-  return (
-    (mirror.sizeBytes ?? 0) < volume.spec.sizeBytes || storeBytes + MIB <= computeStoreBytes(volume)
-  );
+  const isStoreTooSmall = storeBytes + MIB <= computeStoreBytes(volume);
+  return isStoreTooSmall && (areAllInSync || usesStore(volume)) ? 'grow-store' : undefined;
 }
 
 /** Returns true if an empty store has grown, so that the next snapshot would need too large a promise. */
-export function needsShrink(volume: Volume, mirror: DeviceStatus): boolean {
+function needsShrink(volume: Volume, mirror: DeviceStatus): boolean {
   // An expansion also leaves the store slightly larger than it has asked for.
   const hasGrown = volume.status.storeBytes > 1.5 * computeMinStoreBytes(volume);
   const isEmpty = !usesStore(volume) && mirror.snapshots?.count === 0;
@@ -310,9 +320,9 @@ export function needsSnapshotUpdate({ spec, status }: Volume, mirror: DeviceStat
   );
 }
 
-/** Returns true for a snapshot of an administrator's `dmio backup` or schedule. */
-export function isOtherSnapshot({ kind, label }: CheckpointInfo): boolean {
-  return kind === 'snapshot' && label !== null && label !== REPLICA_LABEL;
+/** Returns true for a snapshot of an administrator's `dmio backup` or schedule, and for a held one. */
+export function isOtherSnapshot({ kind, label, isHeld }: CheckpointInfo): boolean {
+  return isHeld || (kind === 'snapshot' && label !== null && label !== REPLICA_LABEL);
 }
 
 /**

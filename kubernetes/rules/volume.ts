@@ -103,7 +103,7 @@ export function hasRecord({ status }: Volume): boolean {
 
 /** Returns true if nothing needs the volume's data anymore. This never becomes false again. */
 export function isDisposable({ spec, status }: Volume): boolean {
-  return spec.deleted && spec.snapshots.length === 0 && !status.staged;
+  return spec.deleted && spec.snapshots.length === 0 && !status.staged && status.hasHolds !== true;
 }
 
 /** Returns true if the leg has been unlisted permanently. */

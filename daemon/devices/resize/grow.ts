@@ -14,6 +14,7 @@ import type { LegRecord } from '../../../core/mirror/superblock/update.ts';
 import { reprobeLegs } from '../../nbd/attach/udev.ts';
 import { RemoteLeg } from '../../nbd/remote/leg.ts';
 import { countSpecRegions, minRegionSectors } from '../../state/spec/geometry.ts';
+import { isManagedExternally } from '../../state/device-record.ts';
 import type { DeviceSpec, MirrorSpec } from '../../state/spec/spec.ts';
 import type { Device } from '../device.ts';
 import type { FileGrowth } from '../../legs/allocate-store.ts';
@@ -66,7 +67,8 @@ export async function recordLiveSize(device: Device): Promise<void> {
  * number of data sectors that the leg can hold, and the leg's size when its metadata was placed.
  * `defaultSectors` is the largest size that leaves each disk its margin.
  * @param isStoreOnly true if only the snapshot store grows. A mirror on files may then be degraded, because
- *   each file is extended when it returns (membership/missed-growth.ts). The result lists only the active legs.
+ *   each file is extended when it returns (membership/missed-growth.ts). A cluster manager does the same
+ *   with the files behind its exports. The result lists only the active legs.
  * @throws ControlError with code `busy`
  */
 export async function measureLegs(
@@ -82,8 +84,9 @@ export async function measureLegs(
   const { runner, currentLegs } = device;
   const live = await runner.call('status', null);
   const states = (await runner.call('get-leg-states', null))?.legs ?? [];
-  if (!isStoreOnly || !states.every(({ path }) => isLegFile(device, path)))
-    checkAllInSync(device, states);
+  const areFiles =
+    isManagedExternally(device.definition) || states.every(({ path }) => isLegFile(device, path));
+  if (!isStoreOnly || !areFiles) checkAllInSync(device, states);
   const inactive = states.filter(({ state }) => !isActiveState(state)).map(({ path }) => path);
   const spec =
     live.spec.kind === 'mirror'

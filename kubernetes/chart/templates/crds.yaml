@@ -292,6 +292,9 @@ spec:
                 hasOtherSnapshots:
                   description: Snapshots have been taken with dmio.
                   type: boolean
+                hasHolds:
+                  description: A snapshot is held, so the volume is not deleted.
+                  type: boolean
                 scrubTimeMs:
                   description: When the last scrub began, or the volume was created.
                   maximum: 9007199254740991
