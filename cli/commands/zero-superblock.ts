@@ -4,6 +4,7 @@
  */
 
 import type { Command } from 'commander';
+import { fallBackOn } from '../../core/base/expected-errors.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
@@ -24,8 +25,8 @@ export function addZeroSuperblock(program: Command): void {
         A disk with a label loses its protective partition table, so that other programs see a blank disk.
         Its data stays at 1 MiB, where "dmio create --from" and "losetup -o 1M" find it.
 
-        The command refuses a leg that is in use or belongs to a device of the daemon, even with
-        --force. It also works without the daemon.
+        The command refuses a leg that is in use, belongs to a device of the daemon, or has a held
+        snapshot of a stopped mirror, even with --force. It also works without the daemon.
       `),
     )
     .argument('<LEG>', 'a file, a block device or an NBD URI')
@@ -50,10 +51,15 @@ export function addZeroSuperblock(program: Command): void {
     const { zeroSuperblock } = await import('../local/tools/zero-superblock.ts');
     const mirror = await (leg.startsWith('peer://')
       ? context.call('zero-superblock', { leg, force })
-      : zeroSuperblock(leg, force));
+      : zeroSuperblock(leg, force, await listRunningUuids(context)));
     const owner = mirror === null ? '' : ` of mirror ${mirror}`;
     context.print({ leg, mirror }, [
       `erased the superblock${owner} on ${leg}; the data is unchanged`,
     ]);
   });
+}
+
+async function listRunningUuids(context: CommandContext): Promise<(string | null)[]> {
+  const report = await context.call('status', {}).catch(fallBackOn(['unreachable'], null));
+  return report?.devices.filter(({ state }) => state !== 'failed').map(({ uuid }) => uuid) ?? [];
 }

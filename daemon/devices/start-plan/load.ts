@@ -33,6 +33,7 @@ import {
   planRecordedMirror,
   planFromStateFile,
 } from './plan.ts';
+import { checkAdoption } from './adoption.ts';
 import { approvePlan, planLeftOutLeg, type LeftOutLeg } from './approve.ts';
 
 /** The device record of a mirror. `mirror` holds the leg states that this host last stored. */
@@ -92,7 +93,12 @@ export async function planTrustedLegs(
         return { ...leg, hasUnreadableHead: verdicts.get(leg.path)?.hasUnreadableHead };
       });
       const recordedUuid = record?.mirrorUuid;
-      return approvePlan({ ...plan, legs: planned }, verdicts, { isReadOnly, recordedUuid });
+      const approved = approvePlan({ ...plan, legs: planned }, verdicts, {
+        isReadOnly,
+        recordedUuid,
+      });
+      await checkAdoption(mirror, approved);
+      return approved;
     }
     for (const { path, uuid } of plan.legs) {
       const verdict = verdicts.get(path);

@@ -20,13 +20,18 @@ import { remove } from './remove.ts';
 import { REPORT_HANDLERS } from './reports.ts';
 import { set } from './set.ts';
 import { SNAPSHOT_HANDLERS } from './snapshots.ts';
+import { checkLegsDeletable } from '../../devices/snapshots/holds.ts';
 import { createVolume, removeWithLegs } from './volumes.ts';
 
 const HANDLERS: Handlers = {
   create: (args, call) => (args.on === undefined ? create : createVolume)(args, call),
   assemble,
   failover,
-  remove: (args, call) => (args.deleteLegs === true ? removeWithLegs : remove)(args, call),
+  remove: async (args, call) => {
+    if (args.deleteLegs !== true) return remove(args, call);
+    await checkLegsDeletable(call.manager.devices.findRunning(args.name));
+    return removeWithLegs(args, call);
+  },
   set,
   ...DEVICE_HANDLERS,
   ...LEG_HANDLERS,

@@ -21,6 +21,8 @@ import { getReserveBytes, makeDirectory } from '../../host/os/filesystem.ts';
 import { requirePeers } from '../../nbd/remote/peers.ts';
 import { MIN_SPARE_BYTES } from '../../devices/peers/legs.ts';
 import { resizeDevice } from '../../devices/resize/resize.ts';
+import { checkLegsDeletable } from '../../devices/snapshots/holds.ts';
+import { listHeldSnapshots } from '../../legs/holds.ts';
 import { create } from './create.ts';
 import type { Call } from './handler.ts';
 import { remove } from './remove.ts';
@@ -68,7 +70,8 @@ export async function createLegFile(
   const isBlank =
     file !== undefined &&
     foundBytes === sizeBytes &&
-    !(await hasData(file, sectorsFloor(dataBytes)));
+    !(await hasData(file, sectorsFloor(dataBytes))) &&
+    (await listHeldSnapshots(file)).length === 0;
   return { isCreated, isBlank, spareBytes };
 }
 
@@ -110,13 +113,14 @@ export async function growLegFile(
 
 /**
  * Deletes the leg file, its export and its owner. Returns false if there was no such export.
- * @throws ControlError with code `busy` if the export is in use
+ * @throws ControlError with code `busy` if the export is in use; with code `would-lose-data` for a held snapshot
  */
 export async function deleteLegFile(volume: string, call: Call<'remove'>): Promise<boolean> {
   const { devices, server } = call.manager;
   const { name, path } = locateLeg(call.manager, volume);
   // The owner outlives an interrupted deletion. A file without either is not known to be a leg.
   if (!devices.has(name) && server.owners.getOwner(name) === null) return false;
+  await checkLegsDeletable(devices.findRunning(name));
   if (devices.has(name)) await remove({ name }, call);
   if (await pathMayExist(path)) await deleteFile(path);
   await call.manager.context.store.outdated.remove(name);

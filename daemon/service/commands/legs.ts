@@ -22,7 +22,12 @@ export const LEG_HANDLERS = {
     name,
     ...(await device.legManager.reAdd(leg, force ? 'force' : 'operator', create, signal)),
   }),
-  'zero-superblock': ({ leg, force }) => zeroSuperblock(leg, force),
+  'zero-superblock': ({ leg, force }, { manager }) =>
+    zeroSuperblock(
+      leg,
+      force,
+      manager.devices.listRunning().map(({ definition }) => definition.mirrorUuid),
+    ),
   'confirm-fenced': ({ legs = [], ifToken }, { device }) =>
     device.legManager.confirmFenced(legs, ifToken).finally(() => device.standings.report()),
   scrub: async (

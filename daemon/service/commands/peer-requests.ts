@@ -8,6 +8,7 @@ import {
   type PeerRequest,
 } from '../../devices/peers/messages.ts';
 import { isLegUsable } from '../../devices/peers/facts.ts';
+import { checkLegsDeletable } from '../../devices/snapshots/holds.ts';
 import type { PeerSender } from '../../nbd/server/forwarding.ts';
 import { toErrorInfo } from '../../host/os/system-error.ts';
 import { hasContact } from '../../nbd/remote/contacts.ts';
@@ -123,6 +124,8 @@ async function removeVolume(
 ): Promise<PeerAnswer<'remove'>> {
   if (describeVolume(call, name).legs.length === 0)
     throw new ControlError('no-device', `it has no volume ${name}`);
+  // The sender deletes the legs next.
+  await checkLegsDeletable(call.manager.devices.findRunning(name));
   const { warnings = [] } = await remove({ name, force }, call);
   return { warnings: [...warnings] };
 }

@@ -1,0 +1,76 @@
+/**
+ * Finds the held snapshots on a leg whose mirror is not running, so that a hold also stops the commands
+ * that name a leg instead of the mirror.
+ */
+import { fallBackOn } from '../../core/base/expected-errors.ts';
+import { sectorsCeil } from '../../core/base/units.ts';
+import type { BlockDevice } from '../../core/block/device.ts';
+import { viewFrom } from '../../core/block/offset-device.ts';
+import { isControlError } from '../../core/control/error.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
+import { heldError } from '../../core/control/snapshots.ts';
+import { listsSelfInSync, type Superblock } from '../../core/mirror/format/superblock.ts';
+import { decodeHeader, getHeaderLength, type Header } from '../../core/snapshot/header.ts';
+import { BLOCK_SECTORS, getHeaderSector } from '../../core/snapshot/layout.ts';
+import { readOneLegMetadata } from './inspect/superblocks.ts';
+import { readRange } from './sector-io.ts';
+
+/** Returns the names of the held snapshots on a leg. A leg that is not in sync has no usable snapshots. */
+export async function listHeldSnapshots(
+  device: BlockDevice,
+  known?: Superblock,
+): Promise<string[]> {
+  const superblock = known ?? (await readSuperblock(device));
+  if (superblock === undefined || superblock.originSectors === 0 || !listsSelfInSync(superblock))
+    return [];
+  const data = viewFrom(device, superblock.dataOffsetSectors);
+  const copies = await Promise.all(
+    [0, 1].map((copy) =>
+      readHeader(data, superblock, copy).catch(fallBackOn(isControlError, null)),
+    ),
+  );
+  const [newest] = copies.filter((one) => one !== null).sort((a, b) => b.sequence - a.sequence);
+  return newest?.checkpoints.filter(({ isHeld }) => isHeld).map(({ name }) => name) ?? [];
+}
+
+async function readHeader(
+  data: BlockDevice,
+  { originSectors, dataSectors }: Superblock,
+  copy: number,
+): Promise<Header | null> {
+  const sector = getHeaderSector(originSectors, copy);
+  const lengthBytes = getHeaderLength(await readRange(data, sector, sector + BLOCK_SECTORS));
+  if (lengthBytes === 0) return null;
+  const bytes = await readRange(data, sector, sector + sectorsCeil(lengthBytes));
+  const header = decodeHeader(bytes, {
+    originSectors,
+    lowerSectors: dataSectors,
+    logicalBlockSectors: 1,
+  });
+  return typeof header === 'number' ? null : header;
+}
+
+/**
+ * Checks that the device `path` is not a leg with held snapshots.
+ * @param action completes "cannot ..."
+ * @param superblock the leg's superblock, if the caller has read it
+ * @throws ControlError with code `would-lose-data`
+ */
+export async function checkLegHasNoHolds(
+  action: string,
+  path: string,
+  device: BlockDevice,
+  superblock?: Superblock,
+): Promise<void> {
+  const found = superblock ?? (await readSuperblock(device));
+  if (found === undefined) return;
+  const held = await listHeldSnapshots(device, found);
+  if (held.length === 0) return;
+  const { mirrorName } = found;
+  throw heldError(action, mirrorName, held, [`dmio assemble ${shellQuote(path)}`]);
+}
+
+async function readSuperblock(device: BlockDevice): Promise<Superblock | undefined> {
+  const metadata = await readOneLegMetadata(device).catch(fallBackOn(isControlError, null));
+  return metadata?.kind === 'superblock' ? metadata.superblock : undefined;
+}
