@@ -26,7 +26,7 @@ export function addZeroSuperblock(program: Command): void {
         Its data stays at 1 MiB, where "dmio create --from" and "losetup -o 1M" find it.
 
         The command refuses a leg that is in use, belongs to a device of the daemon, or has a held
-        snapshot of a stopped mirror, even with --force. It also works without the daemon.
+        snapshot that no running mirror has, even with --force. It also works without the daemon.
       `),
     )
     .argument('<LEG>', 'a file, a block device or an NBD URI')
@@ -51,7 +51,7 @@ export function addZeroSuperblock(program: Command): void {
     const { zeroSuperblock } = await import('../local/tools/zero-superblock.ts');
     const mirror = await (leg.startsWith('peer://')
       ? context.call('zero-superblock', { leg, force })
-      : zeroSuperblock(leg, force, await listRunningUuids(context)));
+      : zeroSuperblock(leg, force, await listStores(context)));
     const owner = mirror === null ? '' : ` of mirror ${mirror}`;
     context.print({ leg, mirror }, [
       `erased the superblock${owner} on ${leg}; the data is unchanged`,
@@ -59,7 +59,7 @@ export function addZeroSuperblock(program: Command): void {
   });
 }
 
-async function listRunningUuids(context: CommandContext): Promise<(string | null)[]> {
-  const report = await context.call('status', {}).catch(fallBackOn(['unreachable'], null));
-  return report?.devices.filter(({ state }) => state !== 'failed').map(({ uuid }) => uuid) ?? [];
+async function listStores(context: CommandContext) {
+  const report = await context.call('snapshot-ls', {}).catch(fallBackOn(['unreachable'], null));
+  return report?.devices ?? [];
 }

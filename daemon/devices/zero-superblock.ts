@@ -12,7 +12,7 @@ import { listImageUsers } from '../host/files/holder.ts';
 import { statLeg } from '../legs/inspect/sample.ts';
 import { searchMetadataEnd } from '../legs/former-end.ts';
 import { eraseLegMetadata, readLegDump } from '../legs/metadata-io.ts';
-import { checkLegHasNoHolds } from '../legs/holds.ts';
+import { checkLegHasNoHolds, type RunningStore } from '../legs/holds.ts';
 import { openLeg } from '../legs/open-leg.ts';
 import { NODE_CLOCK, createNodeLoop } from '../host/os/timing.ts';
 import { findFile } from '../legs/timeouts.ts';
@@ -24,14 +24,14 @@ const FORCE_HINT = 'To erase it anyway, use --force';
  * Locks the leg and erases its superblocks. Returns the name of the mirror that the leg belonged to,
  * or null if the superblock was invalid.
  * @param force also erase an invalid or newer superblock, or that of an NBD export that may be in use
- * @param runningUuids the mirrors that run without this leg, and whose snapshots therefore do not depend on it
+ * @param running the stores of the running devices, whose snapshots do not depend on this leg
  * @throws ControlError with code `busy` if the leg is in use; with code `bad-leg` if it has no
  *   superblock; with code `would-lose-data`, `no-leg` or `io`
  */
 export async function zeroSuperblock(
   leg: string,
   force: boolean,
-  runningUuids: readonly (string | null)[],
+  running: readonly RunningStore[],
 ): Promise<string | null> {
   // The lock on a file does not exclude a loop device, which may be a leg of a running mirror.
   const users = (await statLeg(leg))?.isFile() === true ? await listImageUsers(leg) : [];
@@ -53,8 +53,8 @@ export async function zeroSuperblock(
     });
     if (dump !== null) checkErasable(leg, describeLeg(dump), force);
     const superblock = dump?.superblock ?? null;
-    if (superblock !== null && !runningUuids.includes(superblock.mirrorUuid))
-      await checkLegHasNoHolds(`erase the superblock of ${leg}`, leg, device, superblock);
+    if (superblock !== null)
+      await checkLegHasNoHolds(`erase the superblock of ${leg}`, leg, device, superblock, running);
     await findFile(device)?.allowWrites();
     await eraseLegMetadata([{ device, deviceSectors }]);
     if (dump?.superblock?.dataOffsetSectors !== undefined) await releaseDisk(device);

@@ -1,8 +1,9 @@
 /**
- * Finds the held snapshots on a leg whose mirror is not running, so that a hold also stops the commands
- * that name a leg instead of the mirror.
+ * Finds the held snapshots in the store on a leg, so that a hold also stops the commands that name a leg
+ * instead of its mirror.
  */
 import { fallBackOn } from '../../core/base/expected-errors.ts';
+import type { Checkpoint } from '../../core/base/snapshots.ts';
 import { sectorsCeil } from '../../core/base/units.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import { viewFrom } from '../../core/block/offset-device.ts';
@@ -15,11 +16,43 @@ import { BLOCK_SECTORS, getHeaderSector } from '../../core/snapshot/layout.ts';
 import { readOneLegMetadata } from './inspect/superblocks.ts';
 import { readRange } from './sector-io.ts';
 
-/** Returns the names of the held snapshots on a leg. A leg that is not in sync has no usable snapshots. */
+/** A device that runs without the leg in question, with its snapshots and bookmarks. */
+export interface RunningStore {
+  readonly name: string;
+  readonly checkpoints: readonly Pick<Checkpoint, 'id'>[];
+}
+
+/**
+ * Checks that the device `path` is not a leg with held snapshots. A snapshot that the leg's running mirror
+ * knows does not count, because the mirror either has that snapshot or has removed it after a release.
+ * @param action completes "cannot ..."
+ * @param known the leg's superblock, if the caller has read it
+ * @throws ControlError with code `would-lose-data`
+ */
+export async function checkLegHasNoHolds(
+  action: string,
+  path: string,
+  device: BlockDevice,
+  known?: Superblock,
+  running: readonly RunningStore[] = [],
+): Promise<void> {
+  const superblock = known ?? (await readSuperblock(device));
+  if (superblock === undefined) return;
+  const { mirrorName } = superblock;
+  const mirror = running.find(({ name }) => name === mirrorName);
+  const held = (await listHeldSnapshots(device, superblock))
+    .filter(({ id }) => mirror?.checkpoints.some((other) => other.id === id) !== true)
+    .map(({ name }) => name);
+  if (held.length === 0) return;
+  const stop = mirror === undefined ? [] : [`dmio remove ${shellQuote(mirrorName)}`];
+  throw heldError(action, mirrorName, held, [...stop, `dmio assemble ${shellQuote(path)}`]);
+}
+
+/** Returns the held snapshots on a leg. A leg that is not in sync has no usable snapshots. */
 export async function listHeldSnapshots(
   device: BlockDevice,
   known?: Superblock,
-): Promise<string[]> {
+): Promise<Checkpoint[]> {
   const superblock = known ?? (await readSuperblock(device));
   if (superblock === undefined || superblock.originSectors === 0 || !listsSelfInSync(superblock))
     return [];
@@ -30,7 +63,7 @@ export async function listHeldSnapshots(
     ),
   );
   const [newest] = copies.filter((one) => one !== null).sort((a, b) => b.sequence - a.sequence);
-  return newest?.checkpoints.filter(({ isHeld }) => isHeld).map(({ name }) => name) ?? [];
+  return newest?.checkpoints.filter(({ isHeld }) => isHeld) ?? [];
 }
 
 async function readHeader(
@@ -42,32 +75,9 @@ async function readHeader(
   const lengthBytes = getHeaderLength(await readRange(data, sector, sector + BLOCK_SECTORS));
   if (lengthBytes === 0) return null;
   const bytes = await readRange(data, sector, sector + sectorsCeil(lengthBytes));
-  const header = decodeHeader(bytes, {
-    originSectors,
-    lowerSectors: dataSectors,
-    logicalBlockSectors: 1,
-  });
+  const place = { originSectors, lowerSectors: dataSectors, logicalBlockSectors: 1 };
+  const header = decodeHeader(bytes, place);
   return typeof header === 'number' ? null : header;
-}
-
-/**
- * Checks that the device `path` is not a leg with held snapshots.
- * @param action completes "cannot ..."
- * @param superblock the leg's superblock, if the caller has read it
- * @throws ControlError with code `would-lose-data`
- */
-export async function checkLegHasNoHolds(
-  action: string,
-  path: string,
-  device: BlockDevice,
-  superblock?: Superblock,
-): Promise<void> {
-  const found = superblock ?? (await readSuperblock(device));
-  if (found === undefined) return;
-  const held = await listHeldSnapshots(device, found);
-  if (held.length === 0) return;
-  const { mirrorName } = found;
-  throw heldError(action, mirrorName, held, [`dmio assemble ${shellQuote(path)}`]);
 }
 
 async function readSuperblock(device: BlockDevice): Promise<Superblock | undefined> {

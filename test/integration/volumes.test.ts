@@ -59,6 +59,10 @@ it('creates, grows, moves and deletes a volume with one command each', async () 
   await writer.stop();
   expect(oracle.findViolations(await b.read())).toEqual([]);
   await runIo(b, 'write -P 5 63M 1M', 'read -P 5 63M 1M');
+  await a.ok('snapshot create data@mon');
+  await a.ok('snapshot hold data@mon');
+  expect((await a.dmio('remove data --delete-legs --force')).stderr).toContain('held snapshot');
+  await a.ok('snapshot release data@mon');
   await a.ok('remove data --delete-legs');
   for (const host of [a, b]) {
     expect(listFiles(host)).toEqual([]);

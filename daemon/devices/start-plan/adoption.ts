@@ -18,7 +18,7 @@ export async function checkAdoption(mirror: StartingMirror, plan: MirrorPlan): P
   for (const { path, state, onDisk } of planned) {
     const device = legs.getBlockDevice(path);
     if (state !== 'in-sync' || device === undefined || onDisk === null) continue;
-    const held = await listHeldSnapshots(device, onDisk.superblock);
+    const held = (await listHeldSnapshots(device, onDisk.superblock)).map(({ name }) => name);
     if (held.length === 0) continue;
     const verdicts = await decideStartingLegs({ ...mirror, adoptedLeg: undefined }).catch(
       fallBackOn(['would-lose-data'], null),

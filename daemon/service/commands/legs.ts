@@ -5,6 +5,7 @@ import { zeroSuperblock } from '../../devices/zero-superblock.ts';
 import type { ZeroingStep } from '../../engine/running-device/rpc-bad-blocks.ts';
 import { checkAbsolutePath } from './create.ts';
 import type { Handlers, Call } from './handler.ts';
+import { listSnapshots } from './snapshots.ts';
 import { provideLeg } from './volumes.ts';
 
 export const LEG_HANDLERS = {
@@ -22,12 +23,8 @@ export const LEG_HANDLERS = {
     name,
     ...(await device.legManager.reAdd(leg, force ? 'force' : 'operator', create, signal)),
   }),
-  'zero-superblock': ({ leg, force }, { manager }) =>
-    zeroSuperblock(
-      leg,
-      force,
-      manager.devices.listRunning().map(({ definition }) => definition.mirrorUuid),
-    ),
+  'zero-superblock': async ({ leg, force }, { manager, signal }) =>
+    zeroSuperblock(leg, force, (await listSnapshots(manager, undefined, signal)).devices),
   'confirm-fenced': ({ legs = [], ifToken }, { device }) =>
     device.legManager.confirmFenced(legs, ifToken).finally(() => device.standings.report()),
   scrub: async (
