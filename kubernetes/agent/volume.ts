@@ -645,7 +645,7 @@ export class LocalVolume implements protocol.Ports {
     }
   }
 
-  /** dmiod does not ask the controller before it takes an administrator's snapshot, so check here. */
+  /** dmiod does not ask the controller before it takes a scheduled snapshot or a backup, so check here. */
   private async removeUnadmittedSnapshots({ volume, nodes }: PrimaryView): Promise<void> {
     // Without the field, the snapshots predate an upgrade or a recovery, and are kept.
     if (usesStore(volume) || volume.status.hasOtherSnapshots === undefined) return;
@@ -656,7 +656,7 @@ export class LocalVolume implements protocol.Ports {
     );
     if (shortage === undefined) return;
     await this.removeSnapshots((checkpoint) => {
-      if (!rules.isOtherSnapshot(checkpoint)) return false;
+      if (!rules.isOtherSnapshot(checkpoint) || checkpoint.droppableAs === undefined) return false;
       log.warn({ volume: this.name }, `removing snapshot ${checkpoint.name}, because ${shortage}`);
       return true;
     });

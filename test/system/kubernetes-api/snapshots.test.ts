@@ -126,7 +126,7 @@ describe('the content of a volume', () => {
     await cluster.deleteVolumes('source', 'resumed');
   });
 
-  it('can be overwritten without losing a snapshot, and a loss is reported (scenario 8)', async () => {
+  it('can be overwritten without losing a snapshot, even while it is degraded (scenario 8)', async () => {
     const cluster = getCluster();
     await cluster.createVolume('full');
     const [first, second, third] = await cluster.getNodesByLeg('full');
@@ -135,24 +135,20 @@ describe('the content of a volume', () => {
     const snapshotId = await cluster.createSnapshot('full', 'one');
     await fill(path, 2, 0, 32);
     await cluster.createSnapshot('full', 'two');
-    // The store has grown from 8 to 64 MiB, but cannot grow while the volume is degraded.
+    // The store has grown from 8 to 64 MiB, and has to grow again without one of the legs.
     await second.powerOff();
     await fill(path, 3, 0, 24);
+    await cluster.createSnapshot('full', 'three');
+    await fill(path, 4, 0, 32);
     await cluster.createVolume('intact', { snapshotId });
     await expectFilled(await third.use('intact'), 1, 0, 32);
     await third.release('intact');
 
-    await cluster.createSnapshot('full', 'three');
-    await fill(path, 4, 0, 32);
-    await cluster.waitForVolume('full', ({ status }) =>
-      /snapshots are lost: one$/.test(status.summary?.message ?? ''),
-    );
-    await expect(cluster.createVolume('wrong', { snapshotId })).rejects.toThrow(/NOT_FOUND.*lost/);
-    expect(await cluster.call('ListSnapshots', { snapshotId })).toMatchObject({
-      entries: [{ snapshot: { readyToUse: false } }],
-    });
     await first.release('full');
     await cluster.recover();
+    await cluster.waitUntilHealthy('full');
+    await expectFilled(await second.use('full'), 4, 0, 32);
+    await second.release('full');
     await cluster.deleteVolumes('full', 'intact');
   });
 });

@@ -143,7 +143,7 @@ describe('an unattended volume', () => {
     await expect(cluster.createSnapshot('two', 'second')).rejects.toThrow(refusal);
     await expect(cluster.createVolume('clone', { cloneOf: 'two' })).rejects.toThrow(refusal);
     await expect(cluster.expand('two', 150 * MIB)).rejects.toThrow(/OUT_OF_RANGE.*lacks/);
-    await node.daemon.call('snapshot-create', { name: 'two', label: 'manual' });
+    await node.daemon.call('snapshot-create', { name: 'two', label: 'hourly', keep: 1 });
     await cluster.waitUntil("the administrator's snapshot is gone", async () => {
       return (await node.daemon.find('two'))?.snapshots?.count === 0;
     });

@@ -10,9 +10,15 @@ import {
 } from '../../../../kubernetes/rules/cluster.ts';
 import type { Cluster } from '../../../../kubernetes/rules/cluster.ts';
 import * as moves from '../../../../kubernetes/rules/moves.ts';
-import { chooseStartLegs, hasOnlySickLegs, planRole } from '../../../../kubernetes/rules/node.ts';
+import {
+  chooseStartLegs,
+  hasOnlySickLegs,
+  planResize,
+  planRole,
+  reportMirror,
+} from '../../../../kubernetes/rules/node.ts';
 import * as health from '../../../../kubernetes/rules/nodes.ts';
-import { dependsOnNode } from '../../../../kubernetes/rules/volume.ts';
+import { dependsOnNode, isDisposable } from '../../../../kubernetes/rules/volume.ts';
 
 const GIB = 2 ** 30;
 const [A, B] = ['aaaaaaaa', 'bbbbbbbb'];
@@ -235,4 +241,28 @@ it.each([
   const { message } = summarize(createVolume(), nodes);
   expect(message).toMatch(advice);
   expect(message).toMatch(/Bring back one of these nodes: b(\.|$)/);
+});
+
+describe('the snapshots of a volume with a lost node', () => {
+  const mirror = {
+    sizeBytes: GIB / 2,
+    resync: null,
+    legs: [
+      { leg: A, state: 'in-sync', recovery: null },
+      { leg: B, state: 'failed', recovery: null },
+    ],
+    snapshots: { storeBytes: GIB / 4, held: ['mon'] },
+  } as unknown as DeviceStatus;
+
+  it('get a larger store, while an expansion waits', () => {
+    const volume = createVolume({ storeBytes: GIB / 2 }, { snapshots: ['mon'] });
+    expect(planResize(volume, mirror)).toBe('grow-store');
+  });
+
+  it('keep the volume from being deleted while one is held', () => {
+    const status = reportMirror(createVolume(), mirror);
+    expect(isDisposable(createVolume({ hasHolds: status.hasHolds }, { deleted: true }))).toBe(
+      false,
+    );
+  });
 });
