@@ -348,9 +348,10 @@ function* checkSnapshots(device: DeviceStatus): Generator<Problem> {
     if (blocker !== undefined && storeBytes < limitBytes) yield { code: 'store-blocked', blocker };
     return;
   }
-  const { kept = [], afterKept = [] } = device.snapshots;
+  const { kept = [], afterKept = [], isGrowing = false } = device.snapshots;
   // Only the operator knows whether the snapshots or the newer data matter more, so both ways out are shown.
-  if (sumKeptBytes(kept) >= capacityBytes) yield { code: 'store-full', kept, afterKept };
+  if (sumKeptBytes(kept) >= capacityBytes && !isGrowing)
+    yield { code: 'store-full', kept, afterKept };
   yield { code: 'store-nearly-full', device, isAtLimit: storeBytes >= limitBytes };
 }
 

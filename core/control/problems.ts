@@ -30,7 +30,7 @@ import {
   type PeerFacts,
 } from './peer-text.ts';
 import { shell } from './shell-quote.ts';
-import { describeFullStore, describeKept, snapshotError } from './snapshots.ts';
+import { describeFullStore, describeKept, findRollbackTarget, snapshotError } from './snapshots.ts';
 import type { Advice, Condition, DeviceReason, DeviceStatus, LegStatus } from './status.ts';
 import { describeTransfer, type JobDetails, type TransferStatus } from './transfers.ts';
 
@@ -519,7 +519,7 @@ const PROBLEMS = {
     severity: 'critical',
     advise: (name, { kept, afterKept }: FullStore) => {
       const toRef = (snapshot: string): string => shell`${`${name}@${snapshot}`}`;
-      const target = toRef(kept.at(-1)?.name ?? '');
+      const target = toRef(findRollbackTarget(kept) ?? '');
       const hasLater = afterKept.length > 0;
       // The steps are joined with `;`, because the store can drop a later snapshot meanwhile.
       const removal = hasLater ? `dmio snapshot remove ${afterKept.map(toRef).join(' ')}; ` : '';

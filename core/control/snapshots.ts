@@ -76,11 +76,13 @@ export interface SnapshotSummary extends StoreUsage {
   readonly mounts?: readonly SnapshotMount[] | undefined;
   /** With `mounts`, the snapshots after the newest mounted one. */
   readonly afterMounts?: readonly Pick<CheckpointInfo, 'name' | 'isHeld'>[] | undefined;
+  /** True while the store is being enlarged automatically, and otherwise absent. */
+  readonly isGrowing?: boolean | undefined;
   /** The names of the held snapshots. Absent if there are none. */
   readonly held?: readonly string[] | undefined;
   /** The snapshots that are never dropped, oldest first. Absent if there are none, or below 80% of the capacity. */
   readonly kept?: readonly KeptSnapshot[] | undefined;
-  /** With `kept`, the names of the later snapshots. A rollback needs space to preserve them. */
+  /** With `kept`, the names of the snapshots after the last one of those that takes space. A rollback needs space to preserve them. */
   readonly afterKept?: readonly string[] | undefined;
 }
 
@@ -192,6 +194,11 @@ const MAX_LISTED_KEPT = 8;
 /** Returns the space that no drop can free. */
 export function sumKeptBytes(kept: readonly KeptSnapshot[]): number {
   return kept.reduce((sum, { usedBytes }) => sum + usedBytes, 0);
+}
+
+/** Returns the name of the newest of these snapshots that takes space, and to which a rollback therefore frees some. */
+export function findRollbackTarget(kept: readonly KeptSnapshot[]): string | undefined {
+  return kept.findLast(({ usedBytes }) => usedBytes > 0)?.name;
 }
 
 /** Returns a clause such as "dmiod never drops data@mon (2 GiB)", with the largest snapshots first. */

@@ -165,6 +165,11 @@ export class SnapshotLayer extends OriginDevice {
     };
   }
 
+  /** True while writes to a full store wait for its growth, instead of failing. */
+  get isGrowing(): boolean {
+    return this.space.isGrowing;
+  }
+
   /** Returns the snapshots that are never dropped, as `StoreSpace.listKept` does. */
   listKept(): KeptSnapshot[] {
     return this.space.listKept();

@@ -37,6 +37,8 @@ export class StoreSpace {
   private unansweredRequests = 0;
   /** When writes first found no space, and the number of chunks that had been copied until then. */
   private shortage: { readonly sinceMs: number; readonly copiedChunks: number } | null = null;
+  /** The number of chunks that had been copied when a write last failed for lack of space. */
+  private copiedAtFailure = -1;
   private waiter: {
     readonly resume: Completion;
     readonly timer: Timer;
@@ -51,6 +53,11 @@ export class StoreSpace {
     const { options, tables } = this.store;
     const isDiscardable = options.lower.limits.maxDiscardSectors > 0;
     return isDiscardable && !options.isPreallocated && tables.exceptions.released.includes(1);
+  }
+
+  /** True while the owner is enlarging the store, unless writes are failing already. */
+  get isGrowing(): boolean {
+    return this.unansweredRequests > 0 && this.copiedAtFailure !== this.store.copiedChunks;
   }
 
   /** Asks for more space if the store is nearly full, or else reports that the store is. */
@@ -159,7 +166,9 @@ export class StoreSpace {
     if (this.shortage?.copiedChunks !== copiedChunks)
       this.shortage = { sinceMs: nowMs, copiedChunks };
     const waitMs = this.unansweredRequests > 0 ? SLOW_GROWTH_WAIT_MS : SPACE_WAIT_MS;
-    return Math.max(0, Math.floor(this.shortage.sinceMs + waitMs - nowMs));
+    const leftMs = Math.max(0, Math.floor(this.shortage.sinceMs + waitMs - nowMs));
+    if (leftMs === 0) this.copiedAtFailure = copiedChunks;
+    return leftMs;
   }
 
   /** Waits until an operation may have freed space, but at most `waitMs`. The caller must not hold the lock. */

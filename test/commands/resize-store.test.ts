@@ -46,19 +46,22 @@ it('leaves a store on files alone, because it can grow later', async () => {
   expect(await readSizes()).toEqual([100, 5]);
 });
 
-it('lets the writes to a full store wait until the cluster manager has enlarged it', async () => {
+it('lets the writes to a full store wait until the cluster manager has enlarged it, even without a leg', async () => {
   const legs = [await createLinear('d1', 32 * MIB), await createLinear('d2', 32 * MIB)];
   const managed = '--epoch 1 --on-peer-loss wait-for-fence';
   const store = '--snapshot-space 4M --snapshot-limit 16M';
   await ok(`create data --assume-clean --size 8M ${managed} ${store} --mirror`, ...legs);
   await write(7, 0, 8);
   await ok('snapshot create data@mon');
+  await ok('leg fail data 1');
   const burst = write(8, 0, 8);
   await waitUntil(async () => {
     const { snapshots } = await status();
     return snapshots?.count === 0 || snapshots?.usedBytes === snapshots?.capacityBytes;
   });
+  expect((await status()).conditions.map(({ code }) => code)).not.toContain('snapshot-store-full');
   await ok('resize data --snapshot-space 16M');
   await burst;
+  await ok('leg re-add data 1');
   await expectIo('data@mon', 'read -P 7 0 8M');
 });

@@ -252,6 +252,7 @@ const snapshots = fields<SnapshotSummary>({
   droppedCount: amount,
   mounts: list(z.object({ snapshot: text, path: text })).optional(),
   afterMounts: z.array(z.object({ name: text, isHeld: flag })).optional(),
+  isGrowing: flag.optional(),
   held: z.array(text).optional(),
   kept: z.array(z.object({ name: text, usedBytes: amount })).optional(),
   afterKept: z.array(text).optional(),

@@ -19,6 +19,7 @@ import { ControlError } from '../../../core/control/error.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import {
   appendRange,
+  findRollbackTarget,
   snapshotError,
   type ByteRange,
   type SnapshotDiffReport,
@@ -28,7 +29,6 @@ import {
 } from '../../../core/control/snapshots.ts';
 import { BACKUP_LABEL } from '../../../core/control/transfers.ts';
 import {
-  isKept,
   isSnapshot,
   selectExpiredSnapshots,
   type CreateRequest,
@@ -435,7 +435,9 @@ export function getSnapshotSummary({ top }: BuiltDevice): SnapshotSummary | null
   const usage = toStoreUsage(top.layer.getStatus());
   const held = snapshots.filter(({ isHeld }) => isHeld).map(({ name }) => name);
   const isNearlyFull = usage.usedBytes >= usage.capacityBytes * NEARLY_FULL;
-  const afterKept = snapshots.slice(snapshots.findLastIndex(isKept) + 1).map(({ name }) => name);
+  const kept = isNearlyFull ? top.layer.listKept() : [];
+  const target = snapshots.findIndex(({ name }) => name === findRollbackTarget(kept));
+  const afterKept = snapshots.slice(target + 1).map(({ name }) => name);
   return {
     ...usage,
     count,
@@ -446,7 +448,8 @@ export function getSnapshotSummary({ top }: BuiltDevice): SnapshotSummary | null
     dropped: listDropped(top.layer).map(({ name }) => name),
     droppedCount: top.droppedCount,
     ...(mounts && { mounts, afterMounts }),
+    ...(top.layer.isGrowing && { isGrowing: true }),
     ...(held.length > 0 && { held }),
-    ...(isNearlyFull && snapshots.some(isKept) && { kept: top.layer.listKept(), afterKept }),
+    ...(kept.length > 0 && { kept, afterKept }),
   };
 }
