@@ -1,4 +1,4 @@
-// Deletes 80% of a full filesystem, and gets the files back with docs/setup/one-host.md and the printed messages.
+// Deletes 80% of a full filesystem, or rewrites all its files, and gets the files back with docs/setup/one-host.md and the printed messages.
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -37,43 +37,89 @@ const COPY_AND_FOLLOW_STATUS = `
 
 const CHECK = `list_files | diff /run/expected -; dmio status --check`;
 
-describeSteps('a large deletion', () => new Guest('rescue', { legBytes: 64 * 2 ** 20 }), {
-  steps: [
-    {
-      name: 'removes most files of a full ext4 filesystem after a snapshot',
-      script: `
-          ${ALLOW_SMALL_XFS}
-          list_files() { find /srv/data -type f -exec cksum {} + | sort; }
+const HELPERS = `${ALLOW_SMALL_XFS}
+    list_files() { find \${1:-/srv/data} -type f -exec cksum {} + | sort; }`;
+
+/** Rewrites all files of a new mirror `name` in place, which takes more than its snapshot store has. */
+const rewriteUnderHold = (name: string, mkfs: string): string => `
+    dmio create ${name} --mirror /var/legs/${name}-{a,b} --size 40M --snapshot-space 4M
+    dmio attach ${name} --persistent
+    ${mkfs} /dev/dmiod/${name}
+    echo '/dev/dmiod/${name}  /srv/${name}  auto  noauto  0  0' >> /etc/fstab
+    mount --mkdir /srv/${name}
+    for i in {1..8}; do cp /run/photo /srv/${name}/$i; done
+    list_files /srv/${name} > /root/expected-${name}
+    dmio snapshot create ${name}@before; dmio snapshot hold ${name}@before
+    dmesg --clear
+    for file in /srv/${name}/*; do
+      tr a-z b-za < /run/photo | dd of=$file conv=notrunc,fsync bs=1M status=none || break
+    done
+    # The nbd driver logs the server's ENOSPC, and passes it on as EIO.
+    dmesg | grep -m 1 'returned error (28)'`;
+
+const followStatusAfterReboot = (name: string): string => `
+    systemctl start dmiod-attach@${name}
+    dmio status ${name} | tee /run/said
+    sh -c "$(grep -m 1 '^ *dmio ' /run/said)"
+    mount /srv/${name}
+    list_files /srv/${name} | diff /root/expected-${name} -
+    dmio status ${name} --check`;
+
+describeSteps(
+  'a large deletion or rewrite',
+  () => new Guest('rescue', { legBytes: 64 * 2 ** 20 }),
+  {
+    helpers: HELPERS,
+    steps: [
+      {
+        name: 'removes most files of a full ext4 filesystem after a snapshot',
+        script: `
           head -c 1M /dev/urandom > /run/photo
           dmio create data --mirror /dev/ubdb /dev/ubdc
           dmio attach data
           mkdir /srv/data
           echo '/dev/dmiod/data  /srv/data  auto  noauto  0  0' >> /etc/fstab
           ${fillAndDelete('mkfs.ext4 -q')}`,
-    },
-    {
-      name: 'is undone on ext4 after a copy from the snapshot has filled the store',
-      script: `
+      },
+      {
+        name: 'is undone on ext4 after a copy from the snapshot has filled the store',
+        script: `
           ${COPY_AND_FOLLOW_STATUS}
           ${CHECK}`,
-    },
-    {
-      name: 'is undone by the documented rollback',
-      script: `
+      },
+      {
+        name: 'is undone by the documented rollback',
+        script: `
           rm -r /srv/data/photos
           ${ROLL_BACK}
           ${CHECK}`,
-    },
-    {
-      name: 'is undone on XFS after a copy from the snapshot has filled the store',
-      script: `
+      },
+      {
+        name: 'is undone on XFS after a copy from the snapshot has filled the store',
+        script: `
           umount /srv/data; dmio snapshot remove data@before
           ${fillAndDelete('mkfs.xfs -qf')}
           ${COPY_AND_FOLLOW_STATUS}
           ${CHECK}`,
-    },
-  ],
-});
+      },
+      {
+        name: 'runs out of space on ext4 under a held snapshot',
+        script: `mkdir -p /var/legs; ${rewriteUnderHold('ext4', 'mkfs.ext4 -q')}`,
+      },
+      {
+        name: 'runs out of space on XFS under a held snapshot',
+        script: rewriteUnderHold('xfs', 'mkfs.xfs -q'),
+      },
+    ],
+  },
+  {
+    helpers: HELPERS,
+    steps: [
+      { name: 'is undone on ext4 after a reboot', script: followStatusAfterReboot('ext4') },
+      { name: 'is undone on XFS after a reboot', script: followStatusAfterReboot('xfs') },
+    ],
+  },
+);
 
 describeSteps('a first backup that fails', () => new Guest('jobs', { legBytes: 64 * 2 ** 20 }), {
   steps: [
