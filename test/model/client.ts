@@ -18,8 +18,12 @@ export class IoError extends Violation {
   /** True if the connection was refused or closed, or the daemon is shutting down. */
   readonly isDisconnect: boolean;
 
-  constructor(message: string, isDisconnect: boolean) {
+  /** The error in the reply, or 0 if there was no reply. */
+  readonly nbdError: number;
+
+  constructor(message: string, isDisconnect: boolean, nbdError = 0) {
     super(message);
+    this.nbdError = nbdError;
     this.isDisconnect = isDisconnect;
   }
 }
@@ -125,9 +129,20 @@ export class Client {
     try {
       if (type === READ) await this.read(content, sector, count);
       else await this.write(sector, count, type, prng.ratio(1, 8));
+    } catch (error) {
+      const lacksSpace = type !== READ && (error as IoError).nbdError === NBD_ERROR.ENOSPC;
+      if (!lacksSpace || !(await this.hasKeptSnapshot())) throw error;
     } finally {
       release();
     }
+  }
+
+  /** Returns true if the device has had a snapshot during this step for which writes may get ENOSPC. */
+  private async hasKeptSnapshot(): Promise<boolean> {
+    const { name, host, snapshots } = this.device;
+    if (snapshots.some(({ droppableAs }) => droppableAs === undefined)) return true;
+    const [status] = (await host.call('status', { name })).devices;
+    return status?.snapshots?.kept !== undefined;
   }
 
   private get isVerified(): boolean {
@@ -149,7 +164,7 @@ export class Client {
     this.connection.send(encodeRequest({ ...fields, offset, length }, payload));
     const { error } = await this.connection.readReply().catch(onClosed);
     if (error !== 0)
-      throw new IoError(`${what} failed with error ${error}`, error === NBD_ERROR.ESHUTDOWN);
+      throw new IoError(`${what} failed with error ${error}`, error === NBD_ERROR.ESHUTDOWN, error);
     return this.connection.read(fields.type === COMMAND.READ ? length : 0).catch(onClosed);
   }
 }

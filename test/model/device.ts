@@ -224,6 +224,8 @@ export class Device {
     contents: Map<string, Content>,
   ): void {
     this.checkpoints = checkpoints;
+    const manual = checkpoints.find(({ label, dropCause }) => label === null && dropCause !== null);
+    check(manual === undefined, `${this.name} has dropped the manual snapshot ${manual?.name}`);
     const found: Facts = {
       ...extraFacts,
       ...toOptionFacts(status.options),
@@ -295,8 +297,6 @@ export class Device {
     if (type === 'replaced') return this.is(`leg ${name}`, ABSENT);
     // The record of a loss ends with an acknowledgment, or when its bookmark is deleted or replaced.
     if (type === 'dropped') return to !== ABSENT || !this.is(`checkpoint ${name}`, 'bookmark');
-    if (type === 'held')
-      return to === ABSENT && this.isExplained(`checkpoint ${name}`, 'snapshot', 'bookmark');
     if (type !== 'checkpoint' || from !== 'snapshot') return false;
     const bookmark = this.checkpoints.find((checkpoint) => checkpoint.name === name);
     // A crash can lose the event, but not the cause in the bookmark.

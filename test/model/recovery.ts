@@ -134,6 +134,7 @@ export async function recover(context: Context, perform: Perform): Promise<void>
   device.lostBlock = undefined;
   for (const { sector, isRepairable } of damage) {
     if (isRepairable || sector >= device.sectors) continue;
+    if (device.status?.snapshots?.kept !== undefined) await removeSnapshots(device, perform);
     const run = async (): Promise<void> => {
       await Client.use(device, async (client) => {
         await client.write(sector, 8);
@@ -156,6 +157,20 @@ export async function recover(context: Context, perform: Perform): Promise<void>
       waitUntilHealthy(context, perform),
     );
   if (device.isAtRisk) await consumeWritebackErrors(device);
+}
+
+/** Makes space for writes in a store whose snapshots dmiod does not drop. */
+async function removeSnapshots({ name, host, snapshots }: Device, perform: Perform): Promise<void> {
+  for (const { id, name: text } of snapshots) {
+    await perform('snapshot remove', {
+      text,
+      effects: { [`held ${text}`]: ABSENT, [`checkpoint ${text}`]: 'bookmark' },
+      run: async () => {
+        await host.call('snapshot-hold', { name, snapshot: id, isHeld: false });
+        await host.call('snapshot-remove', { name, snapshot: id, force: true });
+      },
+    });
+  }
 }
 
 /** As with fsync(2), the next flush reports an earlier error once. Clients and commands each get it. */

@@ -295,7 +295,10 @@ it('needs --force if the store cannot hold the overwritten data', async () => {
   await write(2, 0, 8);
   await ok('snapshot create data@mon');
   await expectRefused(1, /--force.*dmio resize/, 'restore', image, 'data', '--accept-data-loss');
+  await expectRefused(1, 'dmio snapshot remove data@mon', 'restore', image, 'data', '--force');
   await expectPattern(2, 0, 8);
+  await ok('snapshot remove data@mon');
+  await ok('snapshot create data@tue --label daily --keep 7');
   const { code, stderr } = await dmio('restore', image, 'data', '--force');
   expect([code, stderr]).toEqual([0, expect.stringContaining('all snapshots')]);
   await expectRestored();

@@ -218,7 +218,7 @@ describeOnEachEngine((engine) => {
   it('enlarges a store on leg files instead of dropping a snapshot, up to the limit', async () => {
     await create();
     await write(1, 0, 16);
-    await ok('snapshot create data@mon');
+    await ok('snapshot create data@mon --label daily --keep 7');
     expect(await ok('resize data --snapshot-limit 12M')).toContain('4 MiB, and a limit of 12 MiB');
     await restart();
     await write(2, 0, 9);
@@ -471,7 +471,7 @@ describe('with the default engine', () => {
   it('reports a dropped snapshot until the loss is acknowledged', async () => {
     await create('--snapshot-space', '2M');
     await write(1, 0, 4);
-    await ok('snapshot create data@mon --label daily');
+    await ok('snapshot create data@mon --label daily --keep 7');
     await write(2, 0, 4);
     await ok('snapshot create data@tue');
     await restart();

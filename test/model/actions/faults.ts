@@ -109,6 +109,8 @@ function planDamage(
   if (first >= end) return null;
   const sector = (first + prng.below(end - first)) * 8;
   if (device.isUnanchored || device.isAtRisk || world.isFaulty('state')) return null;
+  // The write below could lack space.
+  if (device.status?.snapshots?.kept !== undefined) return null;
   const isTaken = [...content.damage].some((damage) => damage.sector === sector);
   if (isTaken || !device.isOpen || !device.is('option checksums', 'on')) return null;
   const needed = isRepairable ? legs : device.legs.filter((leg) => isActive(device, leg));

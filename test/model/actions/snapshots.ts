@@ -252,7 +252,7 @@ export const SNAPSHOT_ACTIONS = {
           changed === fact && to === ABSENT && (isRepeated || device.wasDropped(name)),
         verify: (hasSucceeded) => {
           const mayBeReleased = plans.some(({ effects }) => effects?.[`held ${name}`] === ABSENT);
-          const isKept = !checkpoint.isHeld || mayBeReleased || device.hasDroppedSnapshot;
+          const isKept = !checkpoint.isHeld || mayBeReleased;
           check(isKept || !hasSucceeded, `the held snapshot ${name} is gone`);
         },
         run: () =>

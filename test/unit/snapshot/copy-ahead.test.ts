@@ -156,7 +156,7 @@ describe('the copies that were made ahead', () => {
     f.extraOptions = { windowLimits: { minChunks: 4, maxChunks: 8 } };
     f.reopen();
     f.write(0, 1, 64);
-    f.create('s');
+    f.create('s', { purpose: 'policy' });
     prepare(f);
     for (let chunk = 0; chunk < 5; chunk += 1) expect(f.write(chunk, 2)).toBe(0);
     return f;

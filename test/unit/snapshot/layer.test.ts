@@ -360,9 +360,9 @@ describe('an incoming transfer', () => {
   function begin(slots = 16): SnapshotFixture {
     const f = new SnapshotFixture({ slots });
     f.write(0, 9, 8);
-    f.create('old');
+    f.create('old', { purpose: 'policy' });
     f.write(0, 1, 2);
-    f.create('base');
+    f.create('base', { purpose: 'undo' });
     f.run((done) => f.layer.beginIncoming({ pinnedRef: 'base' }, done));
     return f;
   }
