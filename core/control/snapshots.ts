@@ -82,7 +82,7 @@ export interface SnapshotSummary extends StoreUsage {
   readonly held?: readonly string[] | undefined;
   /** The snapshots that are never dropped, oldest first. Absent if there are none, or below 80% of the capacity. */
   readonly kept?: readonly KeptSnapshot[] | undefined;
-  /** With `kept`, the names of the snapshots after the last one of those that takes space. A rollback needs space to preserve them. */
+  /** With `kept`, the names of the snapshots after `findRollbackTarget`, which a rollback needs space to preserve. */
   readonly afterKept?: readonly string[] | undefined;
 }
 

@@ -83,7 +83,7 @@ describe('a hold', () => {
     await ok('remove data');
     await ok('assemble a.img');
     await ok('leg remove data 1');
-    await ok('zero-superblock b.img');
+    expect(await ok('zero-superblock b.img')).toContain('erased');
   });
 
   it('stops the adoption of a changed leg while another leg has the snapshot', async () => {

@@ -49,9 +49,10 @@ const REFUSALS = [
 ];
 
 /**
- * `holds` adds manual snapshots, other purposes, holds and the acknowledgment of losses. `bursts` only takes snapshots, and
- * crashes among the first writes after each, while several batches of copies overlap. `windows` copies
- * ahead of the writers as a large store does, and skips the flushes of an unchanged origin.
+ * `holds` adds manual snapshots, other purposes, holds and the acknowledgment of losses.
+ * `bursts` only takes snapshots, and crashes among the first writes after each, while several batches of
+ * copies overlap. `windows` copies ahead of the writers as a large store does, and skips the flushes
+ * of an unchanged origin.
  * `unzeroed` runs on used disks.
  */
 type Variant = 'plain' | 'holds' | 'bursts' | 'windows' | 'unzeroed';

@@ -1,4 +1,5 @@
-// Deletes 80% of a full filesystem, or rewrites all its files, and gets the files back with docs/setup/one-host.md and the printed messages.
+// Deletes 80% of a full filesystem, or rewrites all its files, and gets the files back with
+// docs/setup/one-host.md and the printed messages.
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
