@@ -12,7 +12,7 @@ import { listImageUsers } from '../host/files/holder.ts';
 import { statLeg } from '../legs/inspect/sample.ts';
 import { searchMetadataEnd } from '../legs/former-end.ts';
 import { eraseLegMetadata, readLegDump } from '../legs/metadata-io.ts';
-import { checkLegHasNoHolds, type RunningStore } from '../legs/holds.ts';
+import { checkLegHasNoHolds, type RunningStore } from '../legs/inspect/holds.ts';
 import { openLeg } from '../legs/open-leg.ts';
 import { NODE_CLOCK, createNodeLoop } from '../host/os/timing.ts';
 import { findFile } from '../legs/timeouts.ts';

@@ -1,6 +1,6 @@
 // Keeps the commands that delete leg files from destroying a held snapshot.
 import { heldError } from '../../../core/control/snapshots.ts';
-import { checkLegHasNoHolds } from '../../legs/holds.ts';
+import { checkLegHasNoHolds } from '../../legs/inspect/holds.ts';
 import type { Device } from '../device.ts';
 
 /**

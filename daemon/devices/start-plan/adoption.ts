@@ -3,7 +3,7 @@ import { fallBackOn } from '../../../core/base/expected-errors.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { heldError } from '../../../core/control/snapshots.ts';
 import type { MirrorPlan } from '../../engine/running-device/mirror-plan.ts';
-import { listHeldSnapshots } from '../../legs/holds.ts';
+import { listHeldSnapshots } from '../../legs/inspect/holds.ts';
 import { decideStartingLegs, type StartingMirror } from '../../legs/inspect/starting-legs.ts';
 
 /**

@@ -22,7 +22,7 @@ import { requirePeers } from '../../nbd/remote/peers.ts';
 import { MIN_SPARE_BYTES } from '../../devices/peers/legs.ts';
 import { resizeDevice } from '../../devices/resize/resize.ts';
 import { checkLegsDeletable } from '../../devices/snapshots/holds.ts';
-import { listHeldSnapshots } from '../../legs/holds.ts';
+import { listHeldSnapshots } from '../../legs/inspect/holds.ts';
 import { create } from './create.ts';
 import type { Call } from './handler.ts';
 import { remove } from './remove.ts';

@@ -2,19 +2,19 @@
  * Finds the held snapshots in the store on a leg, so that a hold also stops the commands that name a leg
  * instead of its mirror.
  */
-import { fallBackOn } from '../../core/base/expected-errors.ts';
-import type { Checkpoint } from '../../core/base/snapshots.ts';
-import { sectorsCeil } from '../../core/base/units.ts';
-import type { BlockDevice } from '../../core/block/device.ts';
-import { viewFrom } from '../../core/block/offset-device.ts';
-import { isControlError } from '../../core/control/error.ts';
-import { shellQuote } from '../../core/control/shell-quote.ts';
-import { heldError } from '../../core/control/snapshots.ts';
-import { listsSelfInSync, type Superblock } from '../../core/mirror/format/superblock.ts';
-import { decodeHeader, getHeaderLength, type Header } from '../../core/snapshot/header.ts';
-import { BLOCK_SECTORS, getHeaderSector } from '../../core/snapshot/layout.ts';
-import { readOneLegMetadata } from './inspect/superblocks.ts';
-import { readRange } from './sector-io.ts';
+import { fallBackOn } from '../../../core/base/expected-errors.ts';
+import type { Checkpoint } from '../../../core/base/snapshots.ts';
+import { sectorsCeil } from '../../../core/base/units.ts';
+import type { BlockDevice } from '../../../core/block/device.ts';
+import { viewFrom } from '../../../core/block/offset-device.ts';
+import { isControlError } from '../../../core/control/error.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
+import { heldError } from '../../../core/control/snapshots.ts';
+import { listsSelfInSync, type Superblock } from '../../../core/mirror/format/superblock.ts';
+import { decodeHeader, getHeaderLength, type Header } from '../../../core/snapshot/header.ts';
+import { BLOCK_SECTORS, getHeaderSector } from '../../../core/snapshot/layout.ts';
+import { readOneLegMetadata } from './superblocks.ts';
+import { readRange } from '../sector-io.ts';
 
 /** A device that runs without the leg in question, with its snapshots and bookmarks. */
 export interface RunningStore {
