@@ -18,7 +18,7 @@ export type SnapshotDropCause = 'store-full' | 'store-damaged' | 'store-io-error
  * retention policy, for a running backup, or to undo a restore or replication.
  */
 export const SNAPSHOT_PURPOSES = ['policy', 'backup', 'undo'] as const;
-export type SnapshotPurpose = (typeof SNAPSHOT_PURPOSES)[number];
+type SnapshotPurpose = (typeof SNAPSHOT_PURPOSES)[number];
 
 export interface CheckpointIdentity {
   /** A lowercase UUID. Checkpoints with the same ID stand for the same content, on any device. */
