@@ -12,7 +12,6 @@ import {
   buildOptions,
   formatOptionArgs,
   validateOption,
-  type GivenOptions,
   type Option,
 } from '../../core/control/options.ts';
 import {
@@ -119,10 +118,7 @@ function listRestoreArgs(device: DeviceStatus): readonly string[] | null {
   const paths = leg === undefined ? legs.map((one) => one.leg) : [leg];
   if (paths.length === 0) return null;
   const size = ['--size', String(device.sizeBytes)];
-  const options = [
-    ...(readOnly ? ['--read-only'] : []),
-    ...listLostOptions(device.options, legs, paths),
-  ];
+  const options = [...(readOnly ? ['--read-only'] : []), ...listLostOptions(device, legs, paths)];
   if (leg !== undefined) return ['create', name, '--linear', leg, ...size, ...options];
   if (metadata === 'internal') return ['assemble', ...paths, ...options];
   // This version cannot start a writable mirror without superblocks.
@@ -140,14 +136,14 @@ function listRestoreArgs(device: DeviceStatus): readonly string[] | null {
  * @param paths the paths of those legs, or of the leg of a linear device
  */
 function listLostOptions(
-  options: GivenOptions,
+  { options, readOnly }: DeviceStatus,
   legs: readonly LegStatus[],
   paths: readonly string[],
 ): readonly string[] {
   const target = {
     isMirror: legs.length > 0,
-    // This also omits the safety options, which the superblocks preserve.
-    isWritableMirror: false,
+    // For a mirror, this omits the safety options, which the superblocks preserve.
+    isWritable: legs.length === 0 && !readOnly,
     legs: paths,
     slots: legs.map(({ index }) => index),
   };
@@ -160,5 +156,6 @@ function listLostOptions(
         return (value as readonly unknown[]).filter((arg) => isValid(option, [arg]));
       return value !== undefined && isValid(option, value) ? value : undefined;
     }),
+    target.isWritable,
   );
 }

@@ -143,7 +143,7 @@ function formatTable(device: DeviceStatus, isVerbose: boolean, columns: number):
     if (device.bitmap !== null) fields.push(['bitmap', formatBitmap(device.bitmap)]);
     if (device.regionMap !== null)
       fields.push(...formatRegionMap(device.regionMap, regions?.total ?? 0));
-    const options = formatOptionArgs(device.options);
+    const options = formatOptionArgs(device.options, !device.readOnly);
     if (options.length > 0) fields.push(['options', options.join(' ')]);
   }
   const valueStart = INDENT.length + columnStart(fields, 1);

@@ -12,7 +12,9 @@ import { splitList, type Field, type ReadField } from './fields.tsx';
 import { capitalize } from './parts.tsx';
 
 export function listDeviceOptions({ legs }: DeviceStatus): readonly Option[] {
-  return VISIBLE_OPTIONS.filter(({ needs }) => needs === 'any-device' || legs.length > 0);
+  return VISIBLE_OPTIONS.filter(
+    ({ needs }) => needs === 'any-device' || needs === 'writable-device' || legs.length > 0,
+  );
 }
 
 /** Returns "Verify reads" for the option `verify-reads`. */

@@ -13,7 +13,7 @@
  * 2. The superblock. Only safety options are stored there. The superblock wins over the record
  *    because another host may have changed the option since this host last ran the mirror.
  * 3. The device record.
- * 4. The default.
+ * 4. The default. A new device stores `NEW_DEVICE_OPTIONS`, so a change there leaves existing devices as they are.
  *
  * The result, like each later `dmio set`, is written to the record and the superblocks.
  *
@@ -48,7 +48,7 @@ interface OptionDeclaration<T> {
   /**
    * What the device must be for the option to have any value but the default.
    */
-  readonly needs: 'any-device' | 'mirror' | 'writable-mirror' | 'checksums';
+  readonly needs: 'any-device' | 'writable-device' | 'mirror' | 'writable-mirror' | 'checksums';
   /** Whether `dmio set` can apply the option, or the option is read only when the device starts. */
   readonly change: 'live' | 'never';
   /**
@@ -64,7 +64,7 @@ interface OptionDeclaration<T> {
 /** The properties of a device that decide which option values are valid. */
 export interface OptionTarget {
   readonly isMirror: boolean;
-  readonly isWritableMirror: boolean;
+  readonly isWritable: boolean;
   /** True if the legs are known to have checksums, which even a read-only mirror can verify. */
   readonly hasChecksums?: boolean;
   /** The paths of all backing devices. */
@@ -207,9 +207,10 @@ const OPTIONS = {
     type: FLAG_TYPE,
     default: false,
     help: `admit one writer at a time. The device is read-only for a new client while another client
-      has it open for writing, so that a virtual machine cannot be started twice. See "dmio clients"`,
-    defaultHelp: 'off',
-    needs: 'writable-mirror',
+      has it open for writing, so that a virtual machine cannot be started twice. A cluster filesystem
+      needs --no-exclusive. See "dmio clients"`,
+    defaultHelp: 'on for a new device',
+    needs: 'writable-device',
     change: 'live',
     superblockByte: 3,
   }),
@@ -221,6 +222,12 @@ export type DeviceOptions = { readonly [K in OptionKey]: (typeof OPTIONS)[K]['de
 
 /** The options that one source specifies. A key is never present with the value undefined. */
 export type GivenOptions = Partial<DeviceOptions>;
+
+/** The options in which a new writable device differs from the declared defaults. */
+export const NEW_DEVICE_OPTIONS = {
+  linear: { exclusive: true },
+  mirror: { checksums: 'on', verifyReads: true, exclusive: true },
+} as const satisfies Record<string, GivenOptions>;
 
 export interface Option extends OptionDeclaration<unknown> {
   readonly key: OptionKey;
@@ -301,8 +308,10 @@ export function validateOption(
   const value = options[key];
   if (isDefault(option, value)) return undefined;
   if (needs === 'mirror' && !target.isMirror) return 'only valid for a mirror';
-  if (needs === 'writable-mirror' && !target.isWritableMirror) return 'requires a writable mirror';
-  if (needs === 'checksums' && !target.isWritableMirror && target.hasChecksums !== true)
+  const isWritableMirror = target.isMirror && target.isWritable;
+  if (needs === 'writable-device' && !target.isWritable) return 'requires a writable device';
+  if (needs === 'writable-mirror' && !isWritableMirror) return 'requires a writable mirror';
+  if (needs === 'checksums' && !isWritableMirror && target.hasChecksums !== true)
     return 'requires a writable mirror, or a read-only one with checksums';
   const byLeg = type.legSetting && validateLegSettings(type.legSetting, value as [], target.legs);
   return byLeg ?? option.check?.(value, target, options);
@@ -339,12 +348,16 @@ function isDefault(option: Option, value: unknown): boolean {
   return JSON.stringify(value) === JSON.stringify(option.default);
 }
 
-/** Returns the command-line arguments that select those `options` that differ from the default. */
-export function formatOptionArgs(options: GivenOptions): readonly string[] {
+/**
+ * Returns the command-line arguments that select those `options` that differ from the default. A flag that
+ * a new device of this kind would have anyway appears only if it is off.
+ */
+export function formatOptionArgs(options: GivenOptions, isWritable: boolean): readonly string[] {
   return listGivenOptions(options).flatMap((option) => {
     const { key, name, type } = option;
     const value = options[key];
-    const isOptOut = key === 'verifyReads' && options.checksums === 'on';
+    const isOptOut =
+      (key === 'verifyReads' && options.checksums === 'on') || (key === 'exclusive' && isWritable);
     if (isOptOut ? value === true : isDefault(option, value)) return [];
     if (type.placeholder === null) return [value === true ? `--${name}` : `--no-${name}`];
     return [value].flat().flatMap((item) => [`--${name}`, String(item)]);

@@ -5,7 +5,13 @@
  */
 
 import type { UnreadableRanges } from '../base/snapshots.ts';
-import { buildOptions, listGivenOptions, pickSafetyOptions, type GivenOptions } from './options.ts';
+import {
+  buildOptions,
+  listGivenOptions,
+  NEW_DEVICE_OPTIONS,
+  pickSafetyOptions,
+  type GivenOptions,
+} from './options.ts';
 
 /**
  * The label of the snapshots that `dmio backup` takes. Such a snapshot becomes a bookmark when the
@@ -181,16 +187,14 @@ export function describeTransfer({ kind, peer }: Pick<TransferStatus, 'kind' | '
   return `${kind} ${kind === 'backup' ? 'to' : 'from'} ${peer}`;
 }
 
-/** The options of a new mirror, which differ from the declared defaults. */
-const NEW_MIRROR_OPTIONS: GivenOptions = { checksums: 'on', verifyReads: true };
-
 /**
  * Returns the fields that follow the identity in the NBD description of a snapshot, such as
  * " block-size=4096 verify-reads=false". Omits the values that a new mirror on files has anyway.
  */
 export function formatSettings(blockBytes: number, options: GivenOptions): string {
+  const initial: GivenOptions = NEW_DEVICE_OPTIONS.mirror;
   const fields = listGivenOptions(pickSafetyOptions(options))
-    .filter((option) => options[option.key] !== (NEW_MIRROR_OPTIONS[option.key] ?? option.default))
+    .filter((option) => options[option.key] !== (initial[option.key] ?? option.default))
     .map(({ key, name }) => ` ${name}=${String(options[key])}`);
   return (blockBytes === BLOCK_SIZES[0] ? '' : ` block-size=${blockBytes}`) + fields.join('');
 }

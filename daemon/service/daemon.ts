@@ -242,6 +242,7 @@ export class Daemon {
       onPeerAdmitted: (name, writer) => recordContact(getHostName(), name, writer),
       writerStore: store.clients,
       isExclusive: (name) => this.manager.isExclusive(name),
+      isLinear: (name) => this.manager.devices.findRunning(name)?.kind === 'linear',
       findExportDelay: (name) => this.manager.starting.findExportDelay(name),
       getAttachedPath: (name) => this.attachments.findWritableNbdPath(name),
       onErrorReply: (peer) => this.attachments.onErrorReply(peer),

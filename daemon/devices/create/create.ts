@@ -5,7 +5,7 @@
 import { fallBackOn, isOperationalError } from '../../../core/base/expected-errors.ts';
 import { PAGE_SIZE, SECTOR_SIZE } from '../../../core/base/units.ts';
 import { ControlError } from '../../../core/control/error.ts';
-import { checkOptions, resolveOptions } from '../../../core/control/options.ts';
+import { checkOptions, NEW_DEVICE_OPTIONS, resolveOptions } from '../../../core/control/options.ts';
 import { listSysfsDirs } from '../../nbd/attach/udev.ts';
 import { readQueueSettings } from '../../host/files/block-device-info.ts';
 import { listImageUsers } from '../../host/files/holder.ts';
@@ -70,11 +70,13 @@ export async function createDevice(
     const spec = mirror?.spec ?? createLinearSpec(linear, chooseDeviceSectors(request, legs));
     const newStoreBytes = mirror?.newStoreBytes;
     const plan = mirror ? { ...mirror.plan, isStoreNew: newStoreBytes !== undefined } : null;
+    // A new mirror has its initial options in the superblocks.
+    const initial = mirror || readOnly ? {} : NEW_DEVICE_OPTIONS.linear;
     const definition: DeviceDefinition = {
       name,
       spec,
       readOnly,
-      options: resolveOptions({}, getOptionCodes(plan), options),
+      options: resolveOptions(initial, getOptionCodes(plan), options),
       mirrorUuid: plan?.assembly.authoritative.mirrorUuid ?? null,
     };
     if (options.preallocate === true) await preallocateLegs(legs, listSpecPaths(request));
@@ -95,7 +97,7 @@ function checkRequestOptions(request: DeviceRequest): void {
   const isMirror = request.mirror !== undefined;
   checkOptions(request.options, {
     isMirror,
-    isWritableMirror: isMirror && !request.readOnly,
+    isWritable: !request.readOnly,
     legs: listSpecPaths(request),
     slots: [...(request.mirror ?? []).keys()],
     regionBytes: request.regionSizeBytes,

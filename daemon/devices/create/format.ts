@@ -5,7 +5,11 @@ import { sectorsToBytes, sectorsFloor } from '../../../core/base/units.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { stackLimits } from '../../../core/block/limits.ts';
 import { ControlError, isControlError } from '../../../core/control/error.ts';
-import { encodeSafetyOptions, mergeOptions } from '../../../core/control/options.ts';
+import {
+  encodeSafetyOptions,
+  mergeOptions,
+  NEW_DEVICE_OPTIONS,
+} from '../../../core/control/options.ts';
 import {
   LABEL_SECTORS,
   chooseRegionSectors as chooseDefaultRegionSectors,
@@ -206,12 +210,12 @@ function areAllCreated({ request, legs }: Creation): boolean {
  * Formats the legs as a new mirror, after extending leg files that have no space for the metadata,
  * and builds the plan by reading the metadata back. The metadata of other mirrors is erased only
  * after all checks have passed. Only the first leg starts in sync, unless the legs are zeroed or
- * declared to be identical. Checksums are on unless the request specifies otherwise.
+ * declared to be identical. The request's options replace those of `NEW_DEVICE_OPTIONS`.
  */
 async function formatWritableMirror(creation: Creation, isEmpty: boolean): Promise<PreparedMirror> {
   const { request, legs, marked, undoLog } = creation;
   const { mirror = [], sizeBytes } = request;
-  const options = mergeOptions({ checksums: 'on' }, request.options);
+  const options = mergeOptions(NEW_DEVICE_OPTIONS.mirror, request.options);
   // Without an explicit size, and always with `--from`, the whole of a regular file without
   // metadata counts as data.
   const isAllData = (path: string): boolean =>

@@ -323,7 +323,7 @@ function checkOverrides(overrides: AssembleOverrides, plan: ProposedPlan): void 
     throw new ControlError('bad-argument', `write-mostly ${unknownLeg}: not a leg of the mirror`);
   checkOptions(options, {
     isMirror: true,
-    isWritableMirror: readOnly !== true,
+    isWritable: readOnly !== true,
     hasChecksums: plan.assembly.authoritative.hasChecksums,
     legs,
     slots: plan.legs.map(({ slot }) => slot),

@@ -91,7 +91,7 @@ export interface ExportOwnersOptions {
   readonly connections: Iterable<Connection>;
   readonly log: Log;
   readonly store: OwnerStore;
-  /** Names the writer of an exclusive device, which a mirror must not displace. */
+  /** Names the writer of an exclusive mirror, which a mirror must not displace. */
   findExclusiveWriter(name: string): string | undefined;
   /** Returns the /dev/nbdN at which an export is attached for writing, if any. */
   getAttachedPath(name: string): string | undefined;

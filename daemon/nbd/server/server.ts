@@ -87,6 +87,11 @@ export interface NbdServerOptions {
   /** Returns true if the device admits only one writer at a time. */
   readonly isExclusive?: (name: string) => boolean;
   /**
+   * Returns true for a linear device. Such a device is how a host exports a leg, so its ordinary clients yield to a
+   * mirror even if it is exclusive. Otherwise a stray reader could keep a mirror from starting.
+   */
+  readonly isLinear?: (name: string) => boolean;
+  /**
    * Returns the /dev/nbdN at which an export is attached for writing, even if that device is
    * currently disconnected. No mirror can take over such an export.
    */
@@ -183,7 +188,9 @@ export class NbdServer {
       store: options.ownerStore,
       onPeerAdmitted: options.onPeerAdmitted,
       findExclusiveWriter: (name) =>
-        options.isExclusive?.(name) === true ? this.clients.describeWriters(name)[0] : undefined,
+        options.isExclusive?.(name) === true && options.isLinear?.(name) !== true
+          ? this.clients.describeWriters(name)[0]
+          : undefined,
       getAttachedPath: (name) =>
         options.getAttachedPath?.(name) ??
         this.kernelConnections.find(

@@ -51,7 +51,7 @@ async function setOptions(device: Device, changes: GivenOptions): Promise<void> 
   const { legs, regions, keepsChecksums } = await runner.call('status', null);
   const target = {
     isMirror: regions !== null,
-    isWritableMirror,
+    isWritable: regions === null ? !before.readOnly : isWritableMirror,
     hasChecksums: keepsChecksums,
     legs: legs.map(({ leg }) => leg),
     slots: legs.map(({ index }) => index),

@@ -121,7 +121,7 @@ async function createMirror(
       files.push({ host, ...(await requestLegFile({ host, name }, geometry, false)) });
     // An interrupted command can leave superblocks on legs that have never held data.
     const areBlank = files.filter(({ isBlank }) => isBlank).length === mirror.length;
-    const options = { onPeerLoss: 'wait-for-fence', exclusive: true, ...args.options } as const;
+    const options = { onPeerLoss: 'wait-for-fence', ...args.options } as const;
     const report = await create(
       { ...args, options, force: args.force === true || areBlank, replacesMirror: areBlank },
       call,

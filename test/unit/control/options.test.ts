@@ -7,7 +7,7 @@ it.each(OPTION_LIST)('$name has a consistent declaration', (option) => {
   expect(type.parse(option.default)).toEqual(option.default);
   if (superblockByte === undefined) return;
   expect(change).toBe('live');
-  expect(['writable-mirror', 'checksums']).toContain(needs);
+  expect(['writable-device', 'writable-mirror', 'checksums']).toContain(needs);
   expect(type.choices).toBeDefined();
   expect(superblockByte).toBeLessThan(NO_OPTION_CODES.length);
   expect(OPTION_LIST.filter((other) => other.superblockByte === superblockByte)).toEqual([option]);
