@@ -33,7 +33,7 @@ export function addEvents(program: Command): void {
     .description(
       reflow(`
         Show recent events, such as leg failures and the start and end of resyncs and scrubs, oldest
-        first. The daemon keeps the last 2000 events, including those from before a restart. With
+        first. The daemon keeps up to 2000 failures and 2000 routine events, also across a restart. With
         --json, each event is printed as one line of JSON.
       `),
     )

@@ -2,6 +2,10 @@
  * Keeps a bounded history of device events, such as the failure of a mirror leg, for `dmio events`.
  * Each event has an increasing sequence number (`seq`). The history can also be written to a file,
  * so that it survives a restart.
+ *
+ * Failures and routine events each have a limit of their own, so that neither displaces the other. Above
+ * a limit, the most frequent kind of event of one device loses its older half. Hourly snapshots thus
+ * displace only the snapshots of that device, and not the re-add of a leg or the history of other devices.
  */
 import { appendFile } from 'node:fs/promises';
 import * as z from 'zod';
@@ -11,26 +15,25 @@ import {
   isSystemError,
   isOperationalError,
 } from '../../../core/base/expected-errors.ts';
+import { findEventType } from '../../../core/control/events.ts';
 import { parseJson } from '../../../core/control/reply.ts';
 import type { EventsReport, EventStatus } from '../../../core/control/status.ts';
 import { SerialQueue } from '../../host/os/timing.ts';
 import { StateCache } from '../../state/cache.ts';
 
-/**
- * The maximum number of events in memory. When the limit is exceeded, the device that has the
- * largest number of events loses the older half of them, so that one noisy device does not displace
- * the history of the others.
- */
+/** The maximum number of failures in memory, and likewise of routine events. */
 const MAX_EVENTS = 2000;
 
 /** When the file reaches this length, it is rewritten from the events in memory. */
-const MAX_FILE_LINES = 2 * MAX_EVENTS;
+const MAX_FILE_LINES = 3 * MAX_EVENTS;
 
 type NewEvent = Omit<EventStatus, 'seq' | 'time'>;
+type Category = 'failure' | 'routine';
 
 /** The event history of all devices, optionally backed by a file. */
 export class EventLog {
   private events: EventStatus[] = [];
+  private readonly counts = { failure: 0, routine: 0 };
   /** The sequence number of the latest event, or 0 if there has been none. */
   private count = 0;
   private readonly evictedByDevice = new Map<
@@ -51,7 +54,8 @@ export class EventLog {
   constructor(file: string, cache = new StateCache()) {
     this.file = file;
     this.cache = cache;
-    this.events = readEventFile(file, cache);
+    for (const event of readEventFile(file, cache)) this.keep(event);
+    this.evictedByDevice.clear();
     this.count = this.events.at(-1)?.seq ?? 0;
     // Make the next event rewrite the file, which discards damaged and surplus lines.
     this.linesInFile = MAX_FILE_LINES;
@@ -60,9 +64,15 @@ export class EventLog {
   add(event: NewEvent): void {
     this.count += 1;
     const added = { seq: this.count, time: new Date().toISOString(), ...event };
-    this.events.push(added);
-    if (this.events.length > MAX_EVENTS) this.evictFromBusiestDevice();
+    this.keep(added);
     this.persist(added);
+  }
+
+  private keep(event: EventStatus): void {
+    const category = categorize(event);
+    this.events.push(event);
+    this.counts[category] += 1;
+    if (this.counts[category] > MAX_EVENTS) this.evictMostFrequent(category);
   }
 
   /**
@@ -91,19 +101,19 @@ export class EventLog {
     return this.writes.drain();
   }
 
-  private evictFromBusiestDevice(): void {
-    const counts = new Map<string, number>();
-    for (const { device } of this.events) counts.set(device, (counts.get(device) ?? 0) + 1);
-    const [[busiestDevice, eventCount] = ['', 0]] = [...counts].sort(([, a], [, b]) => b - a);
-    const evicted = this.events
-      .filter(({ device }) => device === busiestDevice)
-      .slice(0, Math.ceil(eventCount / 2));
-    const lastSeq = evicted.at(-1)?.seq ?? 0;
-    this.events = this.events.filter(
-      ({ device, seq }) => device !== busiestDevice || seq > lastSeq,
+  private evictMostFrequent(category: Category): void {
+    const groups = Map.groupBy(
+      this.events.filter((event) => categorize(event) === category),
+      ({ device, kind }) => `${kind} ${device}`,
     );
-    const count = (this.evictedByDevice.get(busiestDevice)?.count ?? 0) + evicted.length;
-    this.evictedByDevice.set(busiestDevice, { count, lastSeq });
+    const largest = groups.values().reduce((a, b) => (b.length > a.length ? b : a));
+    const evicted = new Set(largest.slice(0, Math.ceil(largest.length / 2)));
+    this.events = this.events.filter((event) => !evicted.has(event));
+    this.counts[category] -= evicted.size;
+    for (const { device, seq } of evicted) {
+      const { count = 0, lastSeq = 0 } = this.evictedByDevice.get(device) ?? {};
+      this.evictedByDevice.set(device, { count: count + 1, lastSeq: Math.max(lastSeq, seq) });
+    }
   }
 
   hasEventsFor(name: string): boolean {
@@ -134,6 +144,14 @@ export class EventLog {
   }
 }
 
+/** A scrub or resync ends with the same kind of event whatever it has found, so its details decide. */
+function categorize({ kind, details }: EventStatus): Category {
+  const { outcome, mismatchedSectors, unreadableSectors, skippedRegions } = details;
+  const hasFinding = [mismatchedSectors, unreadableSectors, skippedRegions].some(Boolean);
+  const isRoutine = findEventType(kind)?.level === 'info' && outcome !== 'failed' && !hasFinding;
+  return isRoutine ? 'routine' : 'failure';
+}
+
 function formatLines(events: readonly EventStatus[]): Buffer {
   return Buffer.from(events.map((event) => `${JSON.stringify(event)}\n`).join(''));
 }
@@ -156,7 +174,7 @@ const storedEvent = z.object({
 });
 
 /**
- * Returns the last `MAX_EVENTS` events in the file. Skips lines that are not valid events, such as a
+ * Returns the last `MAX_FILE_LINES` events in the file. Skips lines that are not valid events, such as a
  * line truncated by a crash. Returns an empty list if the file cannot be read.
  */
 function readEventFile(file: string, cache: StateCache): EventStatus[] {
@@ -170,5 +188,5 @@ function readEventFile(file: string, cache: StateCache): EventStatus[] {
   const events = text
     .split('\n')
     .flatMap((line) => storedEvent.safeParse(parseJson(line)).data ?? []);
-  return events.slice(-MAX_EVENTS);
+  return events.slice(-MAX_FILE_LINES);
 }

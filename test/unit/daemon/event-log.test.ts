@@ -35,6 +35,39 @@ it('does not let the events of a noisy device evict those of another device', as
   await log.flush();
 });
 
+it('keeps failures and rare events among routine successes, also across a restart', async () => {
+  const file = join(dir, 'routine');
+  const log = new EventLog(file);
+  const add = (kind: string, details = {}): void =>
+    log.add({ device: 'data', eventNr: 0, kind, leg: null, message: '', details });
+  add('leg-failed');
+  add('leg-re-added');
+  add('scrub-finished', { outcome: 'done', mismatchedSectors: 8 });
+  await log.flush();
+  for (let i = 0; i < 1500; i += 1) {
+    add('snapshot-created');
+    add('scrub-finished', { outcome: 'done', mismatchedSectors: 0 });
+  }
+  await log.flush();
+  for (const { events } of [log, new EventLog(file)].map((one) => one.listSince(0, 'data'))) {
+    expect(events.slice(0, 3).map(({ seq }) => seq)).toEqual([1, 2, 3]);
+    expect(events.length).toBeLessThanOrEqual(2002);
+    expect(events.at(-1)?.seq).toBe(3003);
+  }
+});
+
+it('does not let a repeated failure evict another failure or the latest routine event', async () => {
+  const log = new EventLog(join(dir, 'repeated'));
+  const add = (kind: string): void =>
+    log.add({ device: 'data', eventNr: 0, kind, leg: null, message: '', details: {} });
+  add('leg-failed');
+  add('leg-in-sync');
+  for (let i = 0; i < 2500; i += 1) add('snapshot-failed');
+  const kinds = new Set(log.listSince(0, 'data').events.map(({ kind }) => kind));
+  expect([...kinds]).toEqual(['leg-failed', 'leg-in-sync', 'snapshot-failed']);
+  await log.flush();
+});
+
 it('skips every stored line that is not an event', () => {
   const file = join(dir, 'events');
   const event = {
