@@ -13,7 +13,7 @@ import { shellQuote } from '../../core/control/shell-quote.ts';
 import { CommandContext, parseSocketOption, withExample } from '../client/context.ts';
 import { checkServedHere } from '../client/checkpoints.ts';
 import { formatBackup, formatBackupList } from '../format/transfers.ts';
-import { describeJob } from './jobs.ts';
+import { describeJob, isServedElsewhere, parseJobDevice } from './jobs.ts';
 import { addRetentionOptions, formatDryRun } from './snapshot-options.ts';
 import {
   addTransferOptions,
@@ -23,7 +23,7 @@ import {
   withTransferProgress,
   type TransferCliOptions,
 } from './transfer.ts';
-import { isServedHere, syncFilesystems } from './snapshot.ts';
+import { syncFilesystems } from './snapshot.ts';
 
 const EXAMPLE_IMAGE = '/backup/data/data-2026-03-01T020000.000Z.img';
 
@@ -84,7 +84,7 @@ function addBackupCreate(parent: Command): void {
         was found to be damaged or wrong.
       `),
     )
-    .argument('<NAME|NAME@SNAPSHOT>', 'the device, or an existing snapshot of it')
+    .argument('<NAME|NAME@SNAPSHOT>', 'the device, or an existing snapshot of it', parseJobDevice)
     .argument(
       '<DIR>',
       'a directory for this device alone, created if necessary',
@@ -113,10 +113,7 @@ function addCreateOptions(command: Command): void {
       'act like --compare if the last comparison is at least this old, such as 30d',
       parseDurationOption,
     )
-    .option(
-      '--if-active',
-      'do nothing if this host does not serve the device, as on a forwarding host',
-    );
+    .option('--if-active', 'do nothing if another host serves the device, as on a forwarding host');
 }
 
 /** Registers the hidden default command, which accepts the command lines of 1.0.0-rc.2. */
@@ -124,7 +121,7 @@ function addBackupWithoutVerb(parent: Command): void {
   const command = parent
     .command('without-verb', { hidden: true, isDefault: true })
     .description('create a backup, or act on --list, --hold or --release')
-    .argument('[NAME|NAME@SNAPSHOT]', 'as for "create"')
+    .argument('[NAME|NAME@SNAPSHOT]', 'as for "create"', parseJobDevice)
     .argument('[DIR]', 'as for "create"', parseSocketOption)
     .option('--list <DIR>', 'the same as "ls"', parseSocketOption)
     .option('--hold <IMAGE>', 'the same as "hold"', parseSocketOption)
@@ -253,7 +250,7 @@ async function runBackup(
   const { device: name, snapshot } = splitSnapshotName(target);
   const job = { ...describeJob(command, [name, directory]), maxAgeSeconds: options.maxAge };
   const tracked = { name, kind: 'backup', peer: directory, ...job } as const;
-  if (options.ifActive === true && !(await isServedHere(context, name))) {
+  if (options.ifActive === true && (await isServedElsewhere(context, name))) {
     context.print({ name, image: null }, [
       `this host does not serve ${name}, so no backup was made`,
     ]);

@@ -3,11 +3,13 @@
  * command line, so that the status can advise repeating the job with its credentials and its retention.
  */
 import { readFileSync } from 'node:fs';
+import { unescape } from 'node:querystring';
 import type { Command } from 'commander';
-import { isSystemError } from '../../core/base/expected-errors.ts';
+import { fallBackOn, isSystemError } from '../../core/base/expected-errors.ts';
 import { hasRetention, type RetentionPolicy } from '../../core/base/retention.ts';
 import { ControlError, getErrorMessage } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
+import type { CommandContext } from '../client/context.ts';
 
 export const REPORT_TIMEOUT_MS = 30_000;
 /** The options that create or overwrite a device, which a repetition must not do. */
@@ -47,6 +49,28 @@ export function describeJob(command: Command, operands: readonly string[]): Job 
     command: unit === undefined ? words.map(shellQuote).join(' ') : formatUnitStart(unit),
     isScheduled: !dryRun && (hasJobOption || isStartedByScheduler()),
   };
+}
+
+/**
+ * Returns the device that an operand names. In the instance name of the job's unit (%i), systemd has escaped spaces
+ * and non-ASCII bytes as \xNN. The units cannot pass %I instead, because that turns "my-data" into "my/data".
+ */
+export function parseJobDevice(operand: string): string {
+  const isInstance = process.env['DMIO_JOB_UNIT']?.endsWith(`@${operand}.service`) === true;
+  return isInstance ? unescape(operand.replaceAll('\\x', '%')) : operand;
+}
+
+/**
+ * Returns true if this host forwards the device, or if another host has taken it over. Returns false for an unknown
+ * name, so that the job fails instead of doing nothing every night.
+ */
+export async function isServedElsewhere(context: CommandContext, name: string): Promise<boolean> {
+  const report = await context
+    .call('status', { name, waitForStart: true })
+    .catch(fallBackOn(['no-device'], null));
+  const { cause, role } = report?.devices[0] ?? {};
+  const code = cause?.code === 'start-failed' ? cause.error.code : cause?.code;
+  return role === 'forward' || code === 'taken-over';
 }
 
 /** Returns true under a systemd timer (TRIGGER_UNIT in systemd.exec(5)), and in the service of cron or anacron. */

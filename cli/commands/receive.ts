@@ -50,8 +50,7 @@ import {
   withTransferProgress,
   type TransferCliOptions,
 } from './transfer.ts';
-import { describeJob } from './jobs.ts';
-import { isServedHere } from './snapshot.ts';
+import { describeJob, isServedElsewhere, parseJobDevice } from './jobs.ts';
 
 interface ReceiveOptions extends StoreFlags, TransferCliOptions {
   mirror?: string[];
@@ -139,7 +138,7 @@ export function addReplicate(program: Command): void {
   addRetentionOptions(command, 'received snapshots');
   addTransferOptions(addCreationFlags(command)).option(
     '--if-active',
-    'do nothing if this host does not serve the device, as on a forwarding host',
+    'do nothing if another host serves the device, as on a forwarding host',
   );
   withExample(
     command,
@@ -148,7 +147,7 @@ export function addReplicate(program: Command): void {
   );
   command.action((uri: string, name: string, options: ReceiveOptions) => {
     checkCreationFlags(command, options);
-    return runReplicate(command, uri, name, options);
+    return runReplicate(command, uri, parseJobDevice(name), options);
   });
 }
 
@@ -230,7 +229,7 @@ async function runReplicate(
     maxAgeSeconds: options.maxAge,
   };
   const tracked = { name, kind: 'replication', peer, ...job } as const;
-  if (options.ifActive === true && !(await isServedHere(context, name))) {
+  if (options.ifActive === true && (await isServedElsewhere(context, name))) {
     const skipped = `this host does not serve ${name}, so nothing was replicated`;
     context.print({ name, snapshot: null }, [skipped]);
     return;

@@ -6,9 +6,10 @@ import { resolve } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { Argument, type Command } from 'commander';
 import { ControlError } from '../../core/control/error.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
 import { JOB_KINDS } from '../../core/control/transfers.ts';
 import { CommandContext } from '../client/context.ts';
-import { formatUnitStart, REPORT_TIMEOUT_MS } from './jobs.ts';
+import { formatUnitStart, parseJobDevice, REPORT_TIMEOUT_MS } from './jobs.ts';
 import { toPeer } from './receive.ts';
 
 const RETRY_MS = 1000;
@@ -19,14 +20,14 @@ export function addReportFailure(program: Command): void {
     .command('report-failure', { hidden: true })
     .description('record that a scheduled job has failed')
     .addArgument(new Argument('<KIND>', 'the kind of job').choices(JOB_KINDS))
-    .argument('<NAME>', 'name of the device')
+    .argument('<NAME>', 'name of the device', parseJobDevice)
     .argument('<TARGET>', 'the label of the snapshots, the backup directory, or the source URI')
     .argument('<UNIT>', 'the systemd unit that runs the job')
     .argument('<RESULT>', 'how the unit has ended');
   command.action(async (kind: (typeof JOB_KINDS)[number], ...operands: string[]) => {
     const [name = '', target = '', unit = '', result = ''] = operands;
     const context = new CommandContext(command);
-    const error = `${unit} ended with the result ${result}. "journalctl -u ${unit}" has the reason`;
+    const error = `${unit} ended with the result ${result}. "journalctl -u ${shellQuote(unit)}" has the reason`;
     const failure = { error, errorCode: 'io' };
     const job = { name, command: formatUnitStart(unit), isFallback: true };
     const report = (): Promise<unknown> => {

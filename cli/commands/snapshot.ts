@@ -27,7 +27,13 @@ import {
   formatSnapshotList,
   formatSnapshotRemoved,
 } from '../format/snapshots.ts';
-import { describeFailure, describeJob, REPORT_TIMEOUT_MS } from './jobs.ts';
+import {
+  describeFailure,
+  describeJob,
+  isServedElsewhere,
+  parseJobDevice,
+  REPORT_TIMEOUT_MS,
+} from './jobs.ts';
 import { addRetentionOptions, formatDryRun } from './snapshot-options.ts';
 import { addSnapshotMount, addSnapshotUnmount, explainMounted } from './snapshot-mount.ts';
 import { runProgramSync } from '../../daemon/host/os/programs.ts';
@@ -100,10 +106,7 @@ function addSnapshotCreate(parent: Command): void {
     )
     .option('--label <LABEL>', 'put the snapshot in a group, such as "hourly"')
     .option('--bookmark', 'create only a bookmark, which tracks changes but keeps no data')
-    .option(
-      '--if-active',
-      'do nothing if this host does not serve the device, as on a forwarding host',
-    );
+    .option('--if-active', 'do nothing if another host serves the device, as on a forwarding host');
   addRetentionOptions(command, 'snapshots with this label');
   withExample(
     command,
@@ -112,7 +115,8 @@ function addSnapshotCreate(parent: Command): void {
     'dmio snapshot create data --label hourly --keep 24',
     'dmio snapshot create data --label auto --keep-hourly 24 --keep-daily 7',
   );
-  command.action(async (targets: [string, ...string[]], options: CreateOptions) => {
+  command.action(async ([first, ...others]: [string, ...string[]], options: CreateOptions) => {
+    const targets = [parseJobDevice(first), ...others] as const;
     const context = new CommandContext(command);
     try {
       await createSnapshots(context, targets, { ...options, ifChanged: options.ifActive === true });
@@ -145,8 +149,8 @@ async function createSnapshots(
   const isGroup = members.length > 1;
   const names = members.map(({ name }) => name);
   if (ifActive === true) {
-    const served = await Promise.all(names.map((name) => isServedHere(context, name)));
-    if (!served.includes(true)) {
+    const elsewhere = await Promise.all(names.map((name) => isServedElsewhere(context, name)));
+    if (elsewhere.every(Boolean)) {
       const skipped = `this host does not serve ${names.join(', ')}, so no snapshot was created`;
       context.print(isGroup ? { snapshots: [] } : { name: first.name, snapshot: null }, [skipped]);
       return;
@@ -190,17 +194,6 @@ async function previewSnapshots(
   if (first !== undefined && snapshots.length === 1)
     context.print({ ...first, dryRun: true }, lines);
   else context.print({ snapshots, dryRun: true }, lines);
-}
-
-/** Returns false if the device does not exist here, or if another host serves it. */
-export async function isServedHere(context: CommandContext, name: string): Promise<boolean> {
-  const { devices } = await context.call('ls', {});
-  if (!devices.some((device) => device.name === name)) return false;
-  const { cause, role } =
-    (await context.call('status', { name, waitForStart: true })).devices[0] ?? {};
-  if (role === 'forward') return false;
-  if (cause?.code === 'start-failed') return cause.error.code !== 'taken-over';
-  return cause !== undefined && cause?.code !== 'taken-over';
 }
 
 /**

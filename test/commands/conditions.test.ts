@@ -142,6 +142,28 @@ it.each(['b.img', 'c.img'])(
   },
 );
 
+it.each([
+  ['caf\\xc3\\xa9\\x20db', 'café db'],
+  ['my-data', 'my-data'],
+])('runs the jobs of the unit instance %s for the device %s', async (instance, name) => {
+  await ok('create', name, '--mirror', 'c.img', 'd.img', '--size', '4M');
+  const unit = `dmiod-backup@${instance}.service`;
+  process.env['DMIO_JOB_UNIT'] = unit;
+  try {
+    expect(await ok('snapshot create --if-active', instance)).toContain(`${name}@`);
+    await ok('backup create --if-active', instance, 'bk');
+    await ok('report-failure backup', instance, 'bk', unit, 'killed');
+  } finally {
+    delete process.env['DMIO_JOB_UNIT'];
+  }
+  expect((await status(name)).transfers).toMatchObject([
+    {
+      dataTimeMs: expect.any(Number) as unknown,
+      error: expect.stringContaining('killed') as unknown,
+    },
+  ]);
+});
+
 it('advises the unit of a job, whose checks a bare command would bypass', async () => {
   writeFileSync('bk', '');
   process.env['DMIO_JOB_UNIT'] = 'dmiod-backup@data.service';

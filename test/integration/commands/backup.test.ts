@@ -392,7 +392,7 @@ describe('dmio backup', () => {
     for (const option of ['--keep 0', '--bandwidth-limit 50', '--max-age 2', '--forget'])
       await expectError({ code: 'bad-argument' }, `backup data bk ${option}`);
     await expectError({ code: 'bad-argument' }, 'snapshot create data --label dmio-backup');
-    expect(await ok('backup nothing bk --if-active')).toMatch(/no backup was made/);
+    await expectError({ code: 'no-device' }, 'backup nothing bk --if-active');
     expect(existsSync('bk')).toBe(false);
     expect((await status()).snapshots).toBeNull();
   });

@@ -427,7 +427,7 @@ describe('with the default engine', () => {
       'snapshot c',
       'bookmark mark',
     ]);
-    expect(await ok('snapshot create absent --if-active')).toContain('does not serve absent');
+    await expectError({ code: 'no-device' }, 'snapshot create absent --if-active');
   });
 
   it('skips a scheduled snapshot only if the newest one with its label is current', async () => {
