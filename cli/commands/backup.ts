@@ -10,6 +10,7 @@ import { ControlError } from '../../core/control/error.ts';
 import { splitSnapshotName } from '../../core/control/name.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
+import type { TransferStatus } from '../../core/control/transfers.ts';
 import { CommandContext, parseSocketOption, withExample } from '../client/context.ts';
 import { checkServedHere } from '../client/checkpoints.ts';
 import { formatBackup, formatBackupList } from '../format/transfers.ts';
@@ -74,6 +75,8 @@ function addBackupCreate(parent: Command): void {
         can mount or copy. After the first backup, only the changed blocks are read from the device. On
         a filesystem with reflinks, such as XFS or Btrfs, the images share their unchanged blocks.
 
+        DIR cannot be on the device itself. To back up to another host, mount its filesystem.
+
         After a success, the --keep options remove the images that none of them keeps. Without them,
         all images stay. On a full disk, they first remove such images among the existing ones.
 
@@ -97,7 +100,7 @@ function addBackupCreate(parent: Command): void {
     'dmio backup create data /backup/data --compare --bandwidth-limit 100M',
   );
   command.action((target: string, directory: string, options: BackupOptions) =>
-    runBackup(command, target, resolve(directory), options),
+    runBackup(command, target, directory, options),
   );
 }
 
@@ -138,7 +141,7 @@ function addBackupWithoutVerb(parent: Command): void {
       const path = list ?? hold ?? release;
       if (path === undefined) {
         if (target !== undefined && directory !== undefined)
-          return runBackup(command, target, resolve(directory), options);
+          return runBackup(command, target, directory, options);
         if (command.args.length + Object.keys(options).length === 0) parent.help({ error: true });
         return command.error(
           `error: missing required argument '${target === undefined ? 'NAME' : 'DIR'}'`,
@@ -243,10 +246,11 @@ async function setHold(context: CommandContext, path: string, isHeld: boolean): 
 async function runBackup(
   command: Command,
   target: string,
-  directory: string,
+  typed: string,
   options: BackupOptions,
 ): Promise<void> {
   const context = new CommandContext(command);
+  const directory = resolve(typed);
   const { device: name, snapshot } = splitSnapshotName(target);
   const job = { ...describeJob(command, [name, directory]), maxAgeSeconds: options.maxAge };
   const tracked = { name, kind: 'backup', peer: directory, ...job } as const;
@@ -257,12 +261,11 @@ async function runBackup(
     return;
   }
   if (options.forget === true) return forgetTransfer(context, tracked);
-  if (options.dryRun === true) return previewBackup(context, target, directory, options);
+  if (options.dryRun === true) return previewBackup(context, target, typed, options);
   const { backUp } = await import('../local/transfer/backup.ts');
   const warnings: string[] = [];
   await trackTransfer(context, tracked, async (tracker) => {
-    await checkServedHere(context, name, `cannot back up ${name}`);
-    const mountPoint = await checkMounted(context, name, directory);
+    const mountPoint = await checkDestination(context, name, typed);
     const daemon = context.connect();
     const onStart = async (): Promise<void> => {
       await tracker.started();
@@ -293,18 +296,17 @@ async function runBackup(
 async function previewBackup(
   context: CommandContext,
   target: string,
-  directory: string,
+  typed: string,
   options: BackupOptions,
 ): Promise<void> {
   const { device: name, snapshot } = splitSnapshotName(target);
   const transfer = await import('../local/transfer/backup.ts');
-  await checkServedHere(context, name, `cannot back up ${name}`);
-  await checkMounted(context, name, directory);
+  await checkDestination(context, name, typed);
   const warnings: string[] = [];
   const removed = await transfer.previewBackup(context, {
     name,
     snapshot,
-    directory,
+    directory: resolve(typed),
     ...pickRetention(options),
     onStart: () => Promise.resolve(),
     onWarning: (warning) => warnings.push(warning),
@@ -315,17 +317,38 @@ async function previewBackup(
 }
 
 /**
+ * Refuses a backup that this host cannot make, or that would not be one. Returns the mount point of the directory.
+ * @param typed the directory as the user has typed it
+ */
+async function checkDestination(
+  context: CommandContext,
+  name: string,
+  typed: string,
+): Promise<string> {
+  const { checkIsLocalPath, checkNotOnDevice } = await import('../local/transfer/destination.ts');
+  const directory = resolve(typed);
+  checkIsLocalPath(name, typed);
+  await checkServedHere(context, name, `cannot back up ${name}`);
+  const [device] = (await context.call('status', { name, waitForStart: true })).devices;
+  const attached = device?.attached ?? [];
+  const { clients } = device?.connections
+    ? await context.call('clients', { name, action: 'list' })
+    : { clients: [] };
+  await checkNotOnDevice({ name, attached, clients }, directory);
+  return checkMounted(name, directory, device?.transfers ?? []);
+}
+
+/**
  * Returns the mount point of the directory, and refuses to go on if the filesystem of the previous
  * backup has been unmounted. The backup would otherwise fill the filesystem underneath, which may
  * hold the legs, and would report success. Another disk at the same mount point is accepted.
  */
-async function checkMounted(
-  context: CommandContext,
+function checkMounted(
   name: string,
   directory: string,
-): Promise<string> {
-  const [device] = (await context.call('status', { name, waitForStart: true })).devices;
-  const expected = device?.transfers?.find(({ peer }) => peer === directory)?.mountPoint ?? '/';
+  transfers: readonly TransferStatus[],
+): string {
+  const expected = transfers.find(({ peer }) => peer === directory)?.mountPoint ?? '/';
   const mountPoint = findMountPoint(directory);
   // Both paths are prefixes of `directory`, so the shorter one is the filesystem underneath.
   if (mountPoint.length >= expected.length) return mountPoint;

@@ -8,7 +8,7 @@ import { spawn } from 'node:child_process';
 import type { ChildProcess } from 'node:child_process';
 
 import { needs } from '../support/capabilities.ts';
-import { startDaemon } from '../support/process/programs.ts';
+import { dmio, startDaemon } from '../support/process/programs.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import { runProgram, runSync } from '../support/process/run.ts';
 import type { TestProcess } from '../support/process/test-process.ts';
@@ -102,6 +102,8 @@ describe('a filesystem mounted on a mirror', () => {
 
       expectSuccess([make[0] ?? '', ...make.slice(1), loop]);
       expectSuccess(['mount', loop, mount], ['umount', '-l', mount]);
+      const backup = dmio(sandbox.dir, 'backup', 'create', 'data', join(mount, 'backup'));
+      expect(backup.stderr).toContain('is on data itself');
       expectSuccess(['fio', ...FIO, ...VERIFY, `--directory=${mount}`]);
       expectSuccess(['cp', '-r', sandbox.path('state'), join(mount, 'tree')]);
       expectSuccess(['umount', mount]);

@@ -386,6 +386,15 @@ describe('dmio backup', () => {
     expect(await status()).toMatchObject({ snapshots: null, transfers: [{ dataTimeMs: null }] });
   });
 
+  it('refuses a remote address instead of creating a local directory', async () => {
+    const before = readdirSync('.');
+    const remote = ['nas:/bk', 'me@nas:bk', 'ssh://nas/bk', '//nas.invalid/bk', '\\\\nas\\bk'];
+    for (const args of [...remote.map((one) => [one]), ['nas:/bk', '--dry-run']])
+      await expectError({ code: 'bad-argument', message: /remote/ }, 'backup create data', ...args);
+    expect(readdirSync('.')).toEqual(before);
+    await ok('backup create data ./at-12:00');
+  });
+
   it('refuses bad input before it changes anything', async () => {
     await expectError({ code: 'no-device' }, 'backup nothing bk');
     await expectError({ code: 'io', message: /not a directory/ }, 'backup data a.img');

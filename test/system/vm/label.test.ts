@@ -25,6 +25,19 @@ const FILL_MIRRORS = `${CONTENTS}; ${ALLOW_SMALL_XFS}
   vgcreate -q vg /dev/dmiod/e; lvcreate -qy -n lv -L 8M vg
   cryptsetup -q luksFormat --pbkdf pbkdf2 --pbkdf-force-iterations 1000 --luks2-keyslots-size 1M /dev/dmiod/f /etc/hostname`;
 
+/** No filesystem on a mirror may receive that mirror's backup, whatever lies between the two. */
+const BACK_UP_ONTO_ITSELF = `
+  refuse_backup() {
+    refused 2 dmio backup create $1 $2/backup; [ ! -e $2/backup ]
+    dmio backup create --dry-run f $2/backup
+  }
+  mount /dev/dmiod/b /mnt; refuse_backup b /mnt
+  ln -s /mnt /root/link; refuse_backup b /root/link; umount /mnt
+  mount /dev/dmiod/d /mnt; refuse_backup d /mnt; umount /mnt
+  cryptsetup open --type plain --cipher aes-xts-plain64 --key-size 256 --key-file /usr/bin/dash /dev/vg/lv secret
+  mkfs.ext4 -q /dev/mapper/secret; mount /dev/mapper/secret /mnt; refuse_backup e /mnt
+  umount /mnt; udevadm settle; cryptsetup close secret`;
+
 /** udev's probe must find a leg on an enlarged disk that has a bad sector in any part of its label. */
 const PROBE_BAD_SECTORS = `
   dmio detach d; dmio remove d
@@ -63,7 +76,8 @@ afterEach(() => guest.destroy());
 
 it('keeps a system without dmiod from using ext4, XFS, Btrfs, LVM and LUKS on a disk, but lets it read the data', async () => {
   guest = new Guest('label', { legBytes: 64 * 2 ** 20, disks: 5 });
-  expect((await guest.boot(FILL_MIRRORS + PROBE_BAD_SECTORS, { orderly: true })).code).toBe(0);
+  const script = FILL_MIRRORS + BACK_UP_ONTO_ITSELF + PROBE_BAD_SECTORS;
+  expect((await guest.boot(script, { orderly: true })).code).toBe(0);
   // Without its copy-on-write file, the guest starts from the image that lacks dmiod.
   rmSync(guest.root);
   expect((await guest.boot(USE_WITHOUT_DMIOD)).code).toBe(0);
