@@ -100,7 +100,11 @@ describeSteps(
           journalctl -u dmiod-scrub -o cat --no-pager | grep 'small: scrub done, no mismatches'
           systemctl start dmiod-backup@small; systemctl start dmiod-backup@small
           for image in /var/backups/dmiod/small/*.img; do dmio verify $image; done
-          dmio remove small`,
+          dmio remove small
+          fails systemctl start dmiod-backup@small; systemctl reset-failed dmiod-backup@small
+          dmio create 'my small-1' --mirror /srv/my-a.img /srv/my-b.img --size 16M
+          systemctl start 'dmiod-snapshot@my small-1'; dmio snapshot ls 'my small-1' | grep @hourly-
+          dmio remove 'my small-1' --force`,
       },
       {
         name: 'lead to units that unmount when they stop',
