@@ -64,7 +64,7 @@ describe('a mirror', () => {
       role: 'serve',
       state: 'in-sync',
       onPeerLoss: 'continue',
-      options: withDefaults({ checksums: 'on', verifyReads: true }),
+      options: withDefaults({ checksums: 'on', verifyReads: true, exclusive: true }),
       waitsFor: [],
       legStatesToken: expect.any(String) as string,
       epoch: expect.any(Number) as number,

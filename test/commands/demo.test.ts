@@ -64,7 +64,13 @@ it('the demo serves unmodified clients, and keeps its data across a restart', as
   const write = ['-c', 'write -P 7 1234567 99999', '-c', 'read -P 7 1234567 99999'];
   expect(expectSuccess('qemu-io', '-f', 'raw', ...write, uri)).not.toContain('failed');
   const job = ['--name=x', '--ioengine=nbd', `--uri=${uri}`, '--rw=randwrite', '--bs=4k'];
-  const fourJobs = ['--numjobs=4', '--size=4M', '--offset=16M', '--offset_increment=4M'];
+  const fourJobs = [
+    '--thread',
+    '--numjobs=4',
+    '--size=4M',
+    '--offset=16M',
+    '--offset_increment=4M',
+  ];
   expectSuccess('fio', ...job, ...fourJobs, '--iodepth=16', '--verify=crc32c', '--output=fio.log');
   expectSuccess('nbdcopy', uri, 'copy.img');
   expect(await first.stop('SIGINT')).toBe(0);

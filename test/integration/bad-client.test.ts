@@ -103,7 +103,7 @@ it('clients that disconnect, stall, send garbage or ignore replies do not distur
     '--size',
     `${2 * HALF_SIZE_MIB}M`,
   ];
-  sandbox.ok(...createArgs);
+  sandbox.ok(...createArgs, '--no-exclusive');
   let done = false;
   const fioResult = runFio().finally(() => (done = true));
   const badClients = Object.values(MISBEHAVIORS).map(async (misbehave) => {

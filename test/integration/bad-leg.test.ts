@@ -178,6 +178,6 @@ it('fails to set a safety option that no superblock can store', async () => {
   await startDaemon(sandbox.dir);
   ok('create', 'data', '--mirror', leg.path, '--cache', 'none', '--size', '4M', '--assume-clean');
   leg.injectFault();
-  expect(dmio(sandbox.dir, 'set', 'data', '--exclusive').code).toBe(1);
-  expect(status().options.exclusive).toBe(false);
+  expect(dmio(sandbox.dir, 'set', 'data', '--no-exclusive').code).toBe(1);
+  expect(status().options.exclusive).toBe(true);
 });

@@ -78,7 +78,7 @@ it('continues volumes of both roles without a host that hangs', async () => {
 });
 
 it('never lets the clients of a lost host write again, and admits new ones once they have left', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, '--size 16M');
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, '--size 16M --no-exclusive');
   const staleGuest = await startGuest(b, 1);
   await b.kill();
   const report = await a.ok('failover b');
@@ -212,7 +212,7 @@ it('keeps the writer of a third host through a move and a failover', async () =>
 });
 
 it('resends a request to the new server if the lost host returns and cannot execute it', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, '--size 16M');
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, '--size 16M --no-exclusive');
   const c = await addThirdHost();
   const guest = await startGuest(c, 1);
   // With this contact, b learns that c has the right to write, and will keep it although c is silent.

@@ -5,7 +5,12 @@ import { join } from 'node:path';
 
 import { WriteOracle } from '../support/nbd/tagged-writer.ts';
 import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
-import { MoveHost, startPair, waitForProgress } from '../support/process/move-hosts.ts';
+import {
+  MoveHost,
+  SHARED_MIRROR,
+  startPair,
+  waitForProgress,
+} from '../support/process/move-hosts.ts';
 import { QemuIo } from '../support/process/qemu-io.ts';
 import { pollUntil } from '../support/util/poll.ts';
 
@@ -20,7 +25,7 @@ async function refuse(host: MoveHost, line: string): Promise<string> {
 }
 
 it('moves a mirror there and back under the writes of both hosts, without a resync', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, SHARED_MIRROR);
   const guest = await QemuIo.open(b.socket, 'data');
   expect(await guest.run('write -P 7 0 4k')).toContain('wrote 4096');
   await a.ok('snapshot create data@before');

@@ -92,7 +92,6 @@ describeOnEachEngine((engine) => {
   });
 
   it('keeps a second guest out of an exclusive device until the first has been killed', async () => {
-    await ok('set data --exclusive');
     const first = await startGuest();
     await expect(startGuest()).rejects.toThrow(READ_ONLY);
     await log.waitFor(`qemu-io (PID ${first.pid}`);
@@ -160,7 +159,9 @@ describe('an expected client', () => {
     await restart();
     await guest.kill();
     expect(await ok('clients data')).toMatch(/127\.0\.0\.1 +data +read-write +expected +0/);
-    expect(await ok('clients data --forget')).toBe('Forgot 127.0.0.1.\ndata has no clients.\n');
+    expect(await ok('clients data --forget')).toBe(
+      'Forgot 127.0.0.1.\ndata has no clients.\ndata is exclusive.\n',
+    );
     await restart();
     await ok('remove data');
   });
@@ -168,7 +169,7 @@ describe('an expected client', () => {
 
 describe('the list of clients', () => {
   it('has one entry for all connections of a client, and includes the readers of snapshots', async () => {
-    await startMirror('--exclusive');
+    await startMirror();
     await ok('snapshot create data@mon');
     for (const name of ['data', 'data', 'data@mon']) await openRaw(name);
     expect((await getReport()).clients).toMatchObject([
@@ -195,9 +196,43 @@ describe('the list of clients', () => {
   });
 });
 
+describe('a new device', () => {
+  const kinds = ['--mirror a.img b.img', '--linear a.img'];
+
+  it.each(kinds)('with %s serves a reader beside its only writer', async (legs) => {
+    await start();
+    await ok(`create data --size 4M ${legs}`);
+    await restart();
+    await (await startGuest()).run('write -P 1 0 4k');
+    await expect(startGuest()).rejects.toThrow(READ_ONLY);
+    expect(await runAsync('.', 'nbdcopy', getUri(), 'copy.img')).toMatchObject({ code: 0 });
+    expect(readFileSync('copy.img')[0]).toBe(1);
+  });
+
+  it.each(kinds)(
+    'with %s --no-exclusive admits every writer, also when started again',
+    async (legs) => {
+      await start();
+      await ok(`create data --size 4M ${legs} --no-exclusive`);
+      const [, command = ''] = /dmio ((?:create|assemble) .*)/.exec(await ok('remove data')) ?? [];
+      await ok(command);
+      for (const guest of [await startGuest(), await startGuest()])
+        expect(await guest.run('write 0 4k')).toMatch(/^wrote 4096/);
+    },
+  );
+
+  it('can become a leg while a stray client has it open, if it is linear', async () => {
+    await start();
+    await createLinear('data', 8 * MIB);
+    await startGuest();
+    await ok('create upper --size 4M --mirror c.img', getUri());
+    expect((await status('upper')).legs).toHaveLength(2);
+  });
+});
+
 describe('an exclusive device', () => {
   it('admits exactly one further writer, and is exclusive again when the first has left', async () => {
-    await startMirror('--exclusive');
+    await startMirror();
     const source = await startGuest();
     expect(await ok('clients data --admit-one')).toContain('admits one further writer');
     const destination = await startGuest();
@@ -210,7 +245,7 @@ describe('an exclusive device', () => {
   });
 
   it('is exclusive again when the destination of a canceled migration has left', async () => {
-    await startMirror('--exclusive');
+    await startMirror();
     await startGuest();
     await ok('clients data --admit-one');
     await (await startGuest()).close();
@@ -219,7 +254,7 @@ describe('an exclusive device', () => {
   });
 
   it('still admits the further writer after a probe', async () => {
-    await startMirror('--exclusive');
+    await startMirror();
     await startGuest();
     await ok('clients data --admit-one');
     expect(await runAsync('.', 'qemu-img', 'info', getUri())).toMatchObject({ code: 0 });
@@ -228,14 +263,14 @@ describe('an exclusive device', () => {
   });
 
   it('admits only one writer if --admit-one found none', async () => {
-    await startMirror('--exclusive');
+    await startMirror();
     await ok('clients data --admit-one');
     await startGuest();
     await expect(startGuest()).rejects.toThrow(READ_ONLY);
   });
 
   it('can be neither attached nor claimed as a leg while a guest has it open', async () => {
-    await startMirror('--exclusive');
+    await startMirror();
     const guest = await startGuest();
     await expectRefused(BUSY, `is in use by qemu-io (PID ${guest.pid}`, 'attach data');
     await expectRefused(

@@ -235,12 +235,12 @@ const CASES: { readonly [K in OptionKey]: OptionCase<K> } = {
     },
   },
   exclusive: {
-    args: '--exclusive',
-    value: true,
+    args: '--no-exclusive',
+    value: false,
     expectEffect: async () => {
       const first = await RawClient.open({ kind: 'unix', path: path('nbd.sock') }, 'data');
       const uri = `nbd+unix:///data?socket=${path('nbd.sock')}`;
-      expect((await runAsync('.', 'nbdinfo', '--is', 'read-only', uri)).code).toBe(0);
+      expect((await runAsync('.', 'nbdinfo', '--can', 'write', uri)).code).toBe(0);
       first.socket.destroy();
       await waitUntil(async () => (await status()).connections === 0);
     },

@@ -104,6 +104,7 @@ describe.each(Object.keys(FIXTURES))('the data of version %s', (version) => {
       ranges: [{ offsetBytes: 0, lengthBytes: MIB }],
     });
     await expectIo('plain', 'read -P 5 0 1M');
+    expect((await status('plain')).options.exclusive).toBe(false);
   });
 
   it('verifies, restores and continues the backup', async () => {

@@ -86,7 +86,7 @@ describe('the first run', () => {
 
   it('gives the replica the block size and the safety options of the source', async () => {
     const mirror = [path('e.img'), path('f.img')];
-    const options = { verifyReads: false };
+    const options = { verifyReads: false, exclusive: false };
     const args = { name: 'large', mirror, sizeBytes: MIB, blockBytes: 4096, options } as const;
     await call(path('control.sock'), 'create', args);
     await ok('snapshot create large@mon');

@@ -78,13 +78,22 @@ async function planMirror({ world, device, prng }: Context): Promise<Plan> {
     ...(copies.length > 0 && { assumeClean: true, force: true }),
     ...(usedLegs.length > 0 && { force: true }),
   };
-  const options = { ...getHostOptions(isDirect), verifyReads: prng.ratio(3, 4) };
+  // A mirror that can move starts with clients on both hosts. The others must be exclusive by default.
+  const options = {
+    ...getHostOptions(isDirect),
+    verifyReads: prng.ratio(3, 4),
+    ...(isShared && { exclusive: false }),
+  };
   const tag = createTag();
   const data = encodeSectors(tag, 0, sizeBytes / SECTOR_BYTES);
   const mirror = legs.map((leg) => leg.name);
   return {
     text: `${legs.map(({ label }) => label).join(' ')} ${JSON.stringify({ ...args, ...options })}`,
-    effects: { device: 'present', size: String(sizeBytes), ...toOptionFacts(options) },
+    effects: {
+      device: 'present',
+      size: String(sizeBytes),
+      ...toOptionFacts({ exclusive: true, ...options }),
+    },
     isAlone: true,
     // The command reads each leg whose content it keeps, to check that the content fits.
     refusesFaultyLegs: source !== undefined,

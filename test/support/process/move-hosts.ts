@@ -167,6 +167,9 @@ export async function waitForServer<H extends Pick<MoveHost, 'status'>>(
   return hosts[found.findIndex(({ role }) => role === 'serve')] as H;
 }
 
+/** The arguments of `startPair` for a test that has several writers at a time. */
+export const SHARED_MIRROR = '--size 64M --snapshot-space 8M --no-exclusive';
+
 /** Starts the hosts "a" and "b" in `dir`. The first serves a mirror of their disks, and the second forwards. */
 export async function startPair(
   dir: string,

@@ -11,6 +11,7 @@ import { runProgram } from '../../support/process/run.ts';
 import { HOST_OPTIONS, useMoveFixture } from '../../support/process/move-fixture.ts';
 import {
   MoveHost,
+  SHARED_MIRROR,
   startPair,
   waitForProgress,
   waitForServer,
@@ -86,7 +87,7 @@ it('loses no write when the other daemon is killed at a random time during a mov
 });
 
 it('has exactly one server after simultaneous moves to all hosts', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, SHARED_MIRROR);
   const c = await new MoveHost(join(fixture.dir, 'c'), HOST_OPTIONS).start();
   await c.ok('create data --forward a');
   const oracle = new WriteOracle(MIB, 1536);
@@ -104,7 +105,7 @@ it('has exactly one server after simultaneous moves to all hosts', async () => {
 });
 
 it('moves a degraded mirror, and a resyncing one', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, SHARED_MIRROR);
   const oracle = new WriteOracle(MIB);
   const writer = await a.startWriter(oracle);
   const guest = await QemuIo.open(a.socket, 'data');

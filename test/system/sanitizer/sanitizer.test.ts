@@ -148,10 +148,16 @@ it.each(['uring', 'node'])(
       expect(readFileSync(`/proc/${host.daemon?.pid}/maps`, 'utf8')).toContain('libasan');
       for (const name of ['scratch', 'far']) {
         writeFileSync(join(dir, name), Buffer.alloc(2 ** 21));
-        await call(control, 'create', { name, linear: join(dir, name) });
+        await call(control, 'create', {
+          name,
+          linear: join(dir, name),
+          options: { exclusive: false },
+        });
       }
     }
-    await a.ok(`create data --mirror ${a.leg} ${b.leg} --size 64M --on-peer-loss wait-for-fence`);
+    await a.ok(
+      `create data --mirror ${a.leg} ${b.leg} --size 64M --on-peer-loss wait-for-fence --no-exclusive`,
+    );
     await b.ok('create data --forward a');
 
     // Host a also has a remote leg with a hostile server.
@@ -163,7 +169,7 @@ it.each(['uring', 'node'])(
     });
     server.unref();
     const uri = `nbds+unix://${FORGER_KEY.identity}@/far?socket=${path}&tls-psk-file=${keys}`;
-    await call(a.control, 'create', { name: 'near', linear: uri });
+    await call(a.control, 'create', { name: 'near', linear: uri, options: { exclusive: false } });
 
     const oracle = new WriteOracle(2 ** 20, 1536);
     const writers = [await a.startWriter(oracle, 1), await b.startWriter(oracle, 2)];

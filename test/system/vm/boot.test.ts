@@ -54,8 +54,8 @@ it("unmounts a manually mounted filesystem before the daemon stops at a reboot, 
       systemctl --no-block reboot
       sleep infinity
     fi
-    attach
     ${OPEN_AS_QEMU}
+    attach
     mount /dev/nbd0 /mnt
     cmp /mnt/perl /usr/bin/perl
     fails grep 'EXT4-fs (nbd0).*recover' <(dmesg)
