@@ -241,7 +241,7 @@ export class ClientRegistry {
     if (rivals.length > 0) {
       throw new ControlError(
         'busy',
-        `cannot attach ${name} for writing: the device is exclusive, and is in use by ${rivals.join(' and ')}. Stop that client, or use --read-only`,
+        `cannot attach ${name} for writing: the device is exclusive, and is in use by ${rivals.join(' and ')}. Stop that client, or use --read-only. If the client is gone, run: dmio clients ${shellQuote(name)} --forget`,
       );
     }
     const attempt = { name };
