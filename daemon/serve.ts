@@ -15,7 +15,7 @@ import { validateSocketPath, takeListenFds } from './nbd/server/listen.ts';
 import { describeError } from './host/os/system-error.ts';
 import { resolveSettings } from './service/command-line.ts';
 import { chooseCommand, type ServedDevice } from './service/create-or-assemble.ts';
-import { Daemon, type DaemonSettings } from './service/daemon.ts';
+import { Daemon, toNetworkSettings, type DaemonSettings } from './service/daemon.ts';
 import { runUntilStopped, SignalHandlers, exitOnUncaughtException } from './service/process.ts';
 import { StateStore } from './state/store.ts';
 
@@ -55,8 +55,11 @@ export async function serve(device: ServedDevice, options: ServeOptions): Promis
   try {
     removeAbandonedStateDirs(dirname(stateDir));
     // The config file may be that of a running dmiod, whose addresses and identity must not be used.
+    const ownConfig = { ...config, peers: undefined, metrics: undefined };
     const settings: DaemonSettings = {
-      ...resolveSettings({ listen, stateDir }, { ...config, peers: undefined, metrics: undefined }),
+      ...resolveSettings({ listen, stateDir }, ownConfig),
+      // The user can open the legs anyway, so --port needs no config file for that user's own clients.
+      network: { ...toNetworkSettings(ownConfig, false), trustsOwnUser: true },
       control: options.control === undefined ? null : resolve(options.control),
       initialDevice: { name: device.name, command, signal: interrupt.signal },
     };

@@ -48,6 +48,9 @@ export function addServe(program: Command): void {
         Specify the device with --mirror or --linear, and where to listen with --socket or --port. With
         --control PATH, other dmio commands can manage the device. See "dmio create --help" for the syntax
         of LEG and SIZE.
+
+        A TCP port admits only your own and root's processes on this host. To admit other clients, give
+        access rules or TLS credentials with --config.
       `),
     );
   addDeviceFlags(command);

@@ -67,6 +67,8 @@ export type TlsMode = (typeof TLS_MODE)[keyof typeof TLS_MODE];
 export interface ClientPolicy {
   readonly tls: TlsMode;
   getAccess(target: NegotiableExport): Access;
+  /** Returns advice on how to admit the client, for a target to which it has no access. */
+  explainDenial?(target: NegotiableExport): string | undefined;
   /**
    * Present if the server cannot accept this client at all. The handshake then refuses the client's
    * options with this message.

@@ -517,9 +517,9 @@ export class ServerHandshake<E extends NegotiableExport> {
     }
     const access = this.policy.getAccess(found);
     if (access === ACCESS.TLS_FIRST) {
-      this.deny(REPLY.ERR_TLS_REQD, `export "${found.name}" requires TLS`);
+      this.replyAndContinue(REPLY.ERR_TLS_REQD, this.deny(found, 'requires TLS'));
     } else if (access === ACCESS.NONE) {
-      this.deny(REPLY.ERR_POLICY, `access to export "${found.name}" is denied for this client`);
+      this.replyAndContinue(REPLY.ERR_POLICY, this.deny(found, 'is denied for this client'));
     } else if (found.isShuttingDown) {
       this.replyAndContinue(REPLY.ERR_SHUTDOWN, `export "${found.name}" is shutting down`);
     } else {
@@ -528,9 +528,12 @@ export class ServerHandshake<E extends NegotiableExport> {
     return undefined;
   }
 
-  private deny(type: ReplyType, reason: string): void {
+  /** Reports a refusal to the policy, and returns its message. */
+  private deny(target: E, verdict: string): string {
+    const advice = this.policy.explainDenial?.(target);
+    const reason = `access to export "${target.name}" ${verdict}${advice === undefined ? '' : `. ${advice}`}`;
     this.policy.onDenied?.(reason);
-    this.replyAndContinue(type, reason);
+    return reason;
   }
 
   /**
@@ -573,9 +576,7 @@ export class ServerHandshake<E extends NegotiableExport> {
     } else if (this.exports.isShuttingDown || found.isShuttingDown) {
       this.fail(`export "${found.name}" is shutting down`);
     } else if (this.policy.getAccess(found) < ACCESS.READ) {
-      const reason = `access to export "${found.name}" is denied for this client, or requires TLS`;
-      this.policy.onDenied?.(reason);
-      this.fail(reason);
+      this.fail(this.deny(found, 'is denied for this client, or requires TLS'));
     } else {
       const flags = this.getTransmissionFlags(found, name);
       this.sink.write(reply.exportName(found, flags, this.sendsZeroPadding));

@@ -2,9 +2,11 @@
  * The command line of `dmiod`. Parses the options, loads the config file, and runs the daemon until
  * a signal stops it. Options override the config file, which overrides the defaults.
  */
-import { resolve } from 'node:path';
+import { statSync } from 'node:fs';
+import { join, resolve } from 'node:path';
 import { ENABLED_UNITS_DIR } from '../nbd/attach/boot-attachments.ts';
 import { Command, CommanderError, InvalidArgumentError, Option } from 'commander';
+import { isSystemError } from '../../core/base/expected-errors.ts';
 import {
   ControlError,
   EXIT,
@@ -14,6 +16,7 @@ import {
 import { VERSION } from '../../core/control/version.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { DEFAULT_CONFIG_FILE, loadConfig, parseConfig, readConfigText } from './config/load.ts';
+import { listAccessWarnings } from './config/access-warnings.ts';
 import { validateMetricsHost } from './config/network.ts';
 import { toPeers } from './config/peers.ts';
 import { LOG_LEVELS, type LogLevel } from '../host/log/levels.ts';
@@ -215,15 +218,7 @@ function resolveSocketAddress(address: ListenAddress, mode: number | undefined):
  * @throws ControlError if the config file is invalid or the daemon cannot start
  */
 async function run(options: Options): Promise<number> {
-  if (options.checkConfig === true) {
-    // Only this checks the validity period of certificates, so that a wrong clock at boot cannot
-    // prevent a start.
-    const config = loadConfig(options.config, options.allowPlainTcp, 'valid');
-    const witness = config.peers && toPeers(config.peers, options.hostName).witness;
-    if (!reportWitness(await checkWitness(witness ?? null))) return EXIT.FAILED;
-    process.stdout.write('OK\n');
-    return EXIT.DONE;
-  }
+  if (options.checkConfig === true) return checkConfig(options);
   const [runtimeDir] = process.env['RUNTIME_DIRECTORY']?.split(':') ?? [];
   const accepted = new AcceptedConfig(runtimeDir);
   const fallback = accepted.takeFallback();
@@ -233,6 +228,28 @@ async function run(options: Options): Promise<number> {
     if (fallback === undefined) accepted.onStartFailed();
     throw error;
   }
+}
+
+async function checkConfig(options: Options): Promise<number> {
+  // Only this checks the validity period of certificates, so that a wrong clock at boot cannot
+  // prevent a start.
+  const config = loadConfig(options.config, options.allowPlainTcp, 'valid');
+  const stateDir = options.stateDir ?? config['state-dir'] ?? DEFAULTS.stateDir;
+  // A user who cannot see the records gets no warning about devices.
+  const hasRecord = (name: string): boolean => {
+    try {
+      return statSync(join(stateDir, 'devices', `${name}.json`), { throwIfNoEntry: false }) !== undefined;
+    } catch (error) {
+      if (!isSystemError(error)) throw error;
+      return true;
+    }
+  };
+  for (const warning of listAccessWarnings(config, options.listen ?? config.listen ?? [], hasRecord))
+    process.stderr.write(`dmiod: warning: ${warning}\n`);
+  const witness = config.peers && toPeers(config.peers, options.hostName).witness;
+  if (!reportWitness(await checkWitness(witness ?? null))) return EXIT.FAILED;
+  process.stdout.write('OK\n');
+  return EXIT.DONE;
 }
 
 /**
@@ -276,6 +293,12 @@ async function serve(options: Options, { runtimeDir, accepted, fallback }: Start
       parseConfig(file, acceptedText, options.allowPlainTcp, 'usable'),
     );
   accept(text);
+  const logAccessWarnings = (current: Config): void => {
+    const hasDevice = (name: string): boolean => daemon.manager.has(name);
+    for (const warning of listAccessWarnings(current, daemon.addresses, hasDevice))
+      log.warn({}, warning);
+  };
+  logAccessWarnings(config);
   if (fallback !== undefined) {
     log.error(
       { file },
@@ -301,6 +324,7 @@ async function serve(options: Options, { runtimeDir, accepted, fallback }: Start
       accepted.endFallback();
       await daemon.reload(newConfig);
       accept(newText);
+      logAccessWarnings(newConfig);
     } catch (error) {
       const reason = getErrorMessage(error);
       log.error({ reason }, 'cannot reload the config file');

@@ -31,7 +31,9 @@ class BenchDaemon {
   constructor(dir: string, name: string, listen: string) {
     this.dir = dir;
     this.control = new ControlConnection(join(dir, `${name}.ctl`));
-    this.args = [DMIOD, '--control', `${name}.ctl`, '--state-dir', name, '--listen', listen];
+    writeFileSync(join(dir, 'dmiod.toml'), 'allow = ["anyone"]\n');
+    const paths = ['--config', 'dmiod.toml', '--control', `${name}.ctl`, '--state-dir', name];
+    this.args = [DMIOD, ...paths, '--listen', listen];
   }
 
   /** The CPU time of the current process. */

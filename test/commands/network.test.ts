@@ -7,11 +7,14 @@ import { statSync, writeFileSync } from 'node:fs';
 
 import type { StatsReport } from '../../core/control/status.ts';
 import { COMMAND } from '../../core/nbd/proto.ts';
+import { formatNbdUri } from '../../daemon/nbd/server/address.ts';
+import { runAsync } from '../support/process/run.ts';
 import { OTHER_UID } from '../support/capabilities.ts';
 import { encodeRequest } from '../support/nbd/messages.ts';
 import { RawClient } from '../support/nbd/raw-client.ts';
 import {
   MIB,
+  getDaemon,
   log,
   path,
   start,
@@ -146,6 +149,19 @@ describe('access', () => {
     // Access rules in the section of a device replace the server-wide rules.
     await reload(`allow = ["uid:${OTHER_UID}"]${DISK}allow = ["gid:${process.getgid?.() ?? 0}"]\n`);
     await expectIo('disk', write);
+  });
+
+  it('refuses a TCP client until the line that it and the log have been given is added', async () => {
+    await startWithDisk('');
+    const address = await getDaemon().server.listen({ kind: 'tcp', host: '127.0.0.1', port: 0 });
+    const uri = formatNbdUri(address, 'disk');
+    const read = () => runAsync('.', 'qemu-io', '-f', 'raw', '-c', 'read 0 512', uri);
+    const line = `allow = ["uid:${uid}", "address:127.0.0.1"]`;
+    expect(await read()).toMatchObject({ code: 1, stderr: expect.stringContaining(line) as string });
+    expect(log.lines).toContain(line.replaceAll('"', '\\"'));
+    await reload(line);
+    expect((await read()).code).toBe(0);
+    await expectIo('disk', 'read -P 0 0 512');
   });
 
   it('applies a section to the device of that name, whenever the device is created', async () => {

@@ -76,10 +76,12 @@ async function queryExportSize(uri: string): Promise<string> {
 }
 
 describe('inherited sockets', () => {
+  const OPEN = 'allow = ["anyone"]\n';
+
   beforeEach(() => createSparseFile(sandbox.path('disk.img'), 2 ** 20));
 
   it('are all served, both Unix and TCP, and logged with their names', async () => {
-    const daemon = activate('local:far:second:more', 'unix,tcp,tcp,unix');
+    const daemon = activate('local:far:second:more', 'unix,tcp,tcp,unix', OPEN);
     await daemon.waitUntil(() => isReady(daemon));
     sandbox.ok('create', 'disk', '--linear', 'disk.img');
     const listeners = parseListeners(daemon);
@@ -98,7 +100,7 @@ describe('inherited sockets', () => {
   });
 
   it('are used together with the `listen` addresses, which are not opened twice', async () => {
-    const settings = 'listen = ["unix:by 0.sock", "unix:own.sock", "tcp:127.0.0.1:0"]';
+    const settings = `${OPEN}listen = ["unix:by 0.sock", "unix:own.sock", "tcp:127.0.0.1:0"]`;
     const daemon = activate('-', 'unix', settings);
     await daemon.waitUntil(() => isReady(daemon));
     sandbox.ok('create', 'disk', '--linear', 'disk.img');
@@ -109,6 +111,21 @@ describe('inherited sockets', () => {
       expect.stringMatching(/^127\.0\.0\.1:\d+$/),
     ]);
     expect(await queryExportSize(`nbd://${addresses[2] ?? ''}/disk`)).toBe('1048576');
+    expect(await daemon.stop()).toBe(0);
+  });
+
+  it('refuse TCP clients without a rule, and the log reports the settings that have no effect', async () => {
+    const daemon = activate('-', 'tcp', '[device.dsik]\nallow = ["uid:0"]');
+    await daemon.waitUntil(() => daemon.stderr.includes('refuses all clients'));
+    sandbox.ok('create', 'disk', '--linear', 'disk.img');
+    const uri = sandbox.getStatus('disk').uri ?? '';
+    expect(await queryExportSize(uri)).toMatch(/policy/);
+    expect(daemon.stderr).toContain('[device.dsik] has no effect');
+    writeFileSync(sandbox.path('dmiod.toml'), `${OPEN}[device.disk]\n[device.later]`);
+    daemon.signal('SIGHUP');
+    await daemon.waitUntil(() => daemon.stderr.includes('[device.later] has no effect'));
+    expect(daemon.stderr).not.toContain('[device.disk]');
+    expect(await queryExportSize(uri)).toBe('1048576');
     expect(await daemon.stop()).toBe(0);
   });
 

@@ -56,7 +56,7 @@ describe('in a network namespace', () => {
 
   it('serves local clients at once, and listens on an address when the address appears', async () => {
     const config =
-      'metrics = "192.0.2.1:10810"\nallow-remote-metrics = true\nallow-plain-tcp = true\n';
+      'metrics = "192.0.2.1:10810"\nallow-remote-metrics = true\nallow-plain-tcp = true\nallow = ["anyone"]\n';
     writeFileSync(sandbox.path('dmiod.toml'), config);
     const args = [...DAEMON_ARGS, '--listen', 'tcp:192.0.2.1:10809', '--config', 'dmiod.toml'];
     // The kernel accepts any address until the namespace has at least one.

@@ -37,6 +37,7 @@ export interface TcpSocket {
   readonly name: string;
   /** A TCP_* value from net/tcp_states.h, as two hexadecimal digits. */
   readonly state: string;
+  readonly uid: string;
   /** The inode number, or `0` if no process has the socket open any longer. */
   readonly inode: string;
 }
@@ -66,8 +67,8 @@ function parseIpv6(address: string): readonly number[] {
 /** Returns the sockets in the IPv4 or IPv6 TCP table, or an empty list if it cannot be read. */
 export function listTcpSockets(table: 'tcp' | 'tcp6'): readonly TcpSocket[] {
   return readTableLines(table).map((line) => {
-    const [, local = '', peer = '', state = '', , , , , , inode = ''] = line.trim().split(/\s+/);
-    return { name: `${local} ${peer}`, state, inode };
+    const [, local = '', peer = '', state = '', , , , uid = '', , inode = ''] = line.trim().split(/\s+/);
+    return { name: `${local} ${peer}`, state, uid, inode };
   });
 }
 

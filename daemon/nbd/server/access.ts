@@ -5,6 +5,10 @@
  * The handshake consults the policy for every NBD option that names an export, so a decision
  * reflects whether the client has started TLS by then.
  *
+ * Without rules, a client needs a credential that the administrator has handed out: the permission to
+ * open a Unix socket, a pre-shared key, or a verified certificate. Reaching a TCP port proves nothing,
+ * not even on the loopback address, which is open to every local user and to many containers.
+ *
  * An internal client is a connection that the daemon arranged itself, for an attached /dev/nbdN or an
  * incoming transfer. Internal clients never use TLS and may always read and write. So may peers, and
  * their listeners admit nobody else.
@@ -14,17 +18,18 @@ import * as z from 'zod';
 import { INCOMING_NAME } from '../../../core/base/snapshots.ts';
 import { ACCESS, TLS_MODE } from '../../../core/nbd/directory.ts';
 import type { Access, ClientPolicy, TlsMode } from '../../../core/nbd/directory.ts';
-import { isPeer, type ClientIdentity } from './client.ts';
+import { isOwnLocalClient, isPeer, type ClientIdentity } from './client.ts';
 
 export const ACCESS_RULE_FORMAT =
-  'uid:N, gid:N, address:IP or address:IP/BITS, subject:ATTRIBUTE=VALUE[,...], psk:IDENTITY';
+  'uid:N, gid:N, address:IP or address:IP/BITS, subject:ATTRIBUTE=VALUE[,...], psk:IDENTITY, anyone';
 
 /**
  * A condition on the identity of a client: the user or group of the process on a Unix socket, the
  * IP address or subnet, attributes of a verified certificate's subject, or the name of a TLS
- * pre-shared key (PSK).
+ * pre-shared key (PSK). `anyone` matches every client.
  */
 export type AccessRule =
+  | { readonly kind: 'anyone' }
   | { readonly kind: 'uid' | 'gid'; readonly id: number }
   | { readonly kind: 'address'; readonly list: BlockList }
   | { readonly kind: 'subject'; readonly attributes: readonly (readonly [string, string])[] }
@@ -35,6 +40,7 @@ export type AccessRule =
  * rule.
  */
 export function parseAccessRule(text: string): AccessRule | undefined {
+  if (text === 'anyone') return { kind: text };
   const colon = text.indexOf(':');
   if (colon < 0) return undefined;
   const kind = text.slice(0, colon);
@@ -132,6 +138,8 @@ export function validateAccessRule(text: string): string | undefined {
  */
 export function matchesRule(rule: AccessRule, client: ClientIdentity): boolean {
   switch (rule.kind) {
+    case 'anyone':
+      return true;
     case 'uid':
       return client.credentials?.uid === rule.id;
     case 'gid': {
@@ -156,17 +164,21 @@ export function matchesRule(rule: AccessRule, client: ClientIdentity): boolean {
  * The access rules for one export. `allow` grants read and write access, and `allowRead` grants
  * read access. If either list is present, a client that matches no rule is denied. If both are
  * absent, the server's default `allow` and `allowRead` lists apply. If those are absent too, every
- * client may read and write. `needsTls` requires TLS for this export.
+ * authenticated client may read and write. `needsTls` requires TLS for this export.
  */
 export interface ExportAccess {
   readonly allow?: readonly AccessRule[] | undefined;
   readonly allowRead?: readonly AccessRule[] | undefined;
   readonly needsTls?: boolean | undefined;
+  /** True if the rules do not come from this host's configuration, so that no line there changes them. */
+  readonly isImposed?: boolean;
 }
 
 /** The server-wide rules. If `allowSnapshots` is present, a client must also match it to open a snapshot. */
 interface DefaultAccess extends ExportAccess {
   readonly allowSnapshots?: readonly AccessRule[] | undefined;
+  /** True if the processes of root and of the server's own user count as authenticated on TCP. */
+  readonly trustsOwnUser?: boolean | undefined;
 }
 
 /** The access keys of a `[device.NAME]` section, as they are stored and sent to peers. */
@@ -226,12 +238,33 @@ export class AccessPolicy {
       tls: this.selectTlsMode(client),
       getAccess: ({ name, parent }) => {
         // A write by any other client would silently become part of the received snapshot.
-        if (client.kind !== 'internal' && name.endsWith(`@${INCOMING_NAME}`)) return ACCESS.NONE;
+        if (client.kind !== 'internal' && isIncoming(name)) return ACCESS.NONE;
         const access = this.accessTo(client, parent?.name ?? name);
         const isSnapshot = parent !== undefined;
         return isSnapshot && access >= ACCESS.READ ? this.limitSnapshot(client, access) : access;
       },
+      explainDenial: ({ name, parent }) =>
+        isIncoming(name) ? undefined : this.explainDenial(client, parent?.name ?? name),
     };
+  }
+
+  /**
+   * Returns the change to the configuration that would admit a refused client to the device `name` or
+   * its snapshots. The client receives this text, so it reveals none of the existing rules.
+   */
+  private explainDenial(client: ClientIdentity, name: string): string | undefined {
+    const section = this.byExport.get(name);
+    const rule = formatRuleFor(client);
+    if (rule === undefined || client.usesPeerListener === true || section?.isImposed === true)
+      return undefined;
+    if (section?.needsTls === true && client.tls === null) return undefined;
+    const file = "the server's configuration file";
+    const addTo = (list: string): string => `To admit the client, add ${rule} to ${list} in ${file}`;
+    if (this.accessTo(client, name) >= ACCESS.READ) return addTo('allow-snapshots');
+    if (hasRules(section)) return addTo(`allow under [device.${name}]`);
+    if (hasRules(this.defaultAccess)) return addTo('allow');
+    const line = `allow = ["uid:${process.geteuid?.() ?? 0}", ${rule}]`;
+    return `The client has not authenticated. To admit it, put the line ${line} at the top of ${file}, and list all other clients there too`;
   }
 
   /** Returns the access to a snapshot for a client that has `access` to its device. */
@@ -268,13 +301,20 @@ export class AccessPolicy {
     if (exportAccess?.needsTls === true && client.tls === null && client.kind !== 'internal') {
       return ACCESS.TLS_FIRST;
     }
-    const hasOwnRules = exportAccess?.allow !== undefined || exportAccess?.allowRead !== undefined;
-    const { allow, allowRead } = hasOwnRules ? exportAccess : this.defaultAccess;
-    if (allow === undefined && allowRead === undefined) return ACCESS.WRITE;
     if (client.kind === 'internal') return ACCESS.WRITE;
+    const rules = [exportAccess, this.defaultAccess].find(hasRules);
+    if (rules === undefined) return this.isAuthenticated(client) ? ACCESS.WRITE : ACCESS.NONE;
+    const { allow, allowRead } = rules;
     if (allow?.some((rule) => matchesRule(rule, client)) === true) return ACCESS.WRITE;
     if (allowRead?.some((rule) => matchesRule(rule, client)) === true) return ACCESS.READ;
     return this.refuse(client, [...(allow ?? []), ...(allowRead ?? [])]);
+  }
+
+  private isAuthenticated(client: ClientIdentity): boolean {
+    const { credentials, tls } = client;
+    // The kind does not suffice, because a TCP socket that was reset early looks like a Unix socket.
+    if ((credentials ?? tls?.psk ?? tls?.subject ?? null) !== null) return true;
+    return this.defaultAccess.trustsOwnUser === true && isOwnLocalClient(client);
   }
 
   /** Returns the answer for a client that matches none of `rules`. */
@@ -283,4 +323,22 @@ export class AccessPolicy {
     const canStartTls = this.tls !== TLS_MODE.OFF && client.tls === null;
     return tlsMayHelp && canStartTls ? ACCESS.TLS_FIRST : ACCESS.NONE;
   }
+}
+
+function isIncoming(exportName: string): boolean {
+  return exportName.endsWith(`@${INCOMING_NAME}`);
+}
+
+function hasRules(access: ExportAccess | undefined): boolean {
+  return access?.allow !== undefined || access?.allowRead !== undefined;
+}
+
+/** Returns a rule that matches the strongest identity of the client, as a TOML string. */
+function formatRuleFor({ tls, credentials, address }: ClientIdentity): string | undefined {
+  const psk = tls?.psk ?? null;
+  const commonName = tls?.subject?.['CN']?.[0]?.replace(/[\\,]/g, '\\$&');
+  if (psk !== null) return JSON.stringify(`psk:${psk}`);
+  if (commonName !== undefined) return JSON.stringify(`subject:CN=${commonName}`);
+  if (credentials !== null) return `"uid:${credentials.uid}"`;
+  return address === null ? undefined : `"address:${address}"`;
 }

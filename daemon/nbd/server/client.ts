@@ -2,7 +2,8 @@
  * Identifies NBD clients from their connections. Access rules (access.ts), connection limits and
  * log messages use this identity.
  */
-import type { Socket } from 'node:net';
+import { isIPv4, type Socket } from 'node:net';
+import { formatTcpAddress, listTcpSockets } from '../../host/os/socket-tables.ts';
 import { systemCalls, type PeerCredentials } from '../../host/os/syscalls.ts';
 import type { TlsPeer } from '../tls/handshake-step.ts';
 import type { HandshakeOrigin } from '../tls/handshake.ts';
@@ -17,6 +18,12 @@ export interface ClientIdentity {
    * IPv4-mapped form `::ffff:a.b.c.d`.
    */
   readonly address: string | null;
+  /** The other coordinates of a TCP connection, with which `isOwnLocalClient` finds the client's socket. */
+  readonly ends?: {
+    readonly port: number;
+    readonly serverAddress: string;
+    readonly serverPort: number;
+  };
   /**
    * The credentials of the process that connected to a Unix socket. Null for other clients, or if
    * the credentials cannot be read.
@@ -64,6 +71,18 @@ export function isPeer({ usesPeerListener, kind, credentials, tls }: ClientIdent
   return usesPeerListener === true && (isOwnUser || isPeerIdentity(tls?.psk ?? ''));
 }
 
+/** Returns true for a TCP client on this host whose socket belongs to root or to the server's user. */
+export function isOwnLocalClient({ address, ends }: ClientIdentity): boolean {
+  if (address === null || ends === undefined) return false;
+  const { port, serverAddress, serverPort } = ends;
+  const name = `${formatTcpAddress(address, port)} ${formatTcpAddress(serverAddress, serverPort)}`;
+  const uids = ['0', String(process.geteuid?.())];
+  // The table shows the uid 0 for a socket that its process has closed.
+  return listTcpSockets(isIPv4(address) ? 'tcp' : 'tcp6').some(
+    (socket) => socket.name === name && socket.inode !== '0' && uids.includes(socket.uid),
+  );
+}
+
 export function isNetworkClient({ address }: ClientIdentity): boolean {
   return address !== null && address !== '::1' && !address.startsWith('127.');
 }
@@ -76,8 +95,11 @@ export function isNetworkClient({ address }: ClientIdentity): boolean {
 export function identifyClient(socket: Socket): ClientIdentity {
   const { remoteAddress } = socket;
   if (remoteAddress !== undefined) {
-    const address = remoteAddress.replace(/^::ffff:(?=\d+\.)/i, '').replace(/%.*$/, '');
-    return { kind: 'tcp', address, credentials: null, tls: null };
+    const normalize = (ip: string): string =>
+      ip.replace(/^::ffff:(?=\d+\.)/i, '').replace(/%.*$/, '');
+    const { remotePort = 0, localAddress = '0.0.0.0', localPort = 0 } = socket;
+    const ends = { port: remotePort, serverAddress: normalize(localAddress), serverPort: localPort };
+    return { kind: 'tcp', address: normalize(remoteAddress), ends, credentials: null, tls: null };
   }
   const fd = getSocketFd(socket);
   const credentials = fd === undefined ? null : systemCalls().peerCredentials(fd);

@@ -8,6 +8,7 @@
  * `allow-read` grant read-only access.
  */
 import { join } from 'node:path';
+import { isDeepStrictEqual } from 'node:util';
 import * as z from 'zod';
 import { ControlError } from '../../../core/control/error.ts';
 import { TLS_MODE } from '../../../core/nbd/directory.ts';
@@ -132,6 +133,8 @@ export interface NetworkSettings {
   readonly config: NetworkConfig;
   readonly devices: Readonly<Record<string, AccessConfig>>;
   readonly peers?: Peers | undefined;
+  /** True if, without rules, the processes of root and of the daemon's user may connect over TCP. */
+  readonly trustsOwnUser?: boolean;
 }
 
 /**
@@ -252,16 +255,17 @@ export function buildAccessPolicy(
   network: NetworkSettings,
   findOverride?: (name: string) => AccessRules | undefined,
 ): AccessPolicy {
-  const { config, devices } = network;
+  const { config, devices, trustsOwnUser } = network;
   const mode = { off: TLS_MODE.OFF, selective: TLS_MODE.SELECTIVE, required: TLS_MODE.FORCED };
   const get = (name: string): ExportAccess | undefined => {
     const rules = findOverride?.(name) ?? devices[name];
-    return rules && toExportAccess(rules);
+    const isImposed = !isDeepStrictEqual(rules, devices[name]);
+    return rules && { ...toExportAccess(rules), isImposed };
   };
   const plainUnix = config.tls?.['plain-unix'] === true;
   return new AccessPolicy(
     mode[getTlsModeName(network)],
-    toExportAccess(config),
+    { ...toExportAccess(config), trustsOwnUser },
     { get },
     plainUnix,
   );

@@ -16,6 +16,7 @@ import {
   MIB,
   ok,
   path,
+  reload,
   restart,
   start,
   startMirror,
@@ -155,6 +156,7 @@ describe('an expected client', () => {
 
   it('on TCP stays listed until it is forgotten', async () => {
     await startMirror();
+    await reload('allow = ["anyone"]');
     const address = await getDaemon().server.listen({ kind: 'tcp', host: '127.0.0.1', port: 0 });
     const guest = await startGuest(address.kind === 'tcp' ? address.port : 0);
     await restart();

@@ -56,7 +56,9 @@ export class MoveHost {
     mkdirSync(dir, { recursive: true });
     writeFileSync(join(dir, 'disk.img'), '');
     truncateSync(join(dir, 'disk.img'), diskBytes);
-    writeFileSync(join(dir, 'dmiod.toml'), `re-add-delay = 1\n${formatPeersSection(dirname(dir))}`);
+    const rules = options.clientPort === undefined ? '' : 'allow = ["anyone"]\n';
+    const config = `${rules}re-add-delay = 1\n${formatPeersSection(dirname(dir))}`;
+    writeFileSync(join(dir, 'dmiod.toml'), config);
     hosts.add(this);
   }
 

@@ -26,6 +26,7 @@ const alice: TlsPeer = {
   psk: null,
 };
 const bob: TlsPeer = { protocol: 'TLSv1.3', subject: null, psk: 'bob' };
+const stranger: TlsPeer = { protocol: 'TLSv1.3', subject: null, psk: null };
 const data = { name: 'data' } as NegotiableExport;
 
 describe('a rule', () => {
@@ -96,7 +97,22 @@ describe('a policy', () => {
   const forAlice = { allow: ['subject:CN=alice'] };
 
   it.each([
-    ['there are no rules', {}, {}, tcp('1.1.1.1'), ACCESS.WRITE],
+    ['no rule names a TCP client', {}, {}, tcp('1.1.1.1'), ACCESS.NONE],
+    ['no rule names a loopback client', {}, {}, tcp('127.0.0.1'), ACCESS.NONE],
+    ['a TLS client has no credentials', { tls }, {}, tcp('1.1.1.1', stranger), ACCESS.NONE],
+    [
+      'a client without credentials uses the TLS that the device requires',
+      { tls },
+      { tls: 'required' },
+      tcp('1.1.1.1', stranger),
+      ACCESS.NONE,
+    ],
+    ['a socket has no identity', {}, {}, { ...unix(0), credentials: null }, ACCESS.NONE],
+    ['a client has a key and there are no rules', { tls }, {}, tcp('::1', bob), ACCESS.WRITE],
+    ['a client has a certificate and there are no rules', { tls }, {}, tcp('::1', alice), ACCESS.WRITE],
+    ['a client could open the Unix socket and there are no rules', {}, {}, unix(7), ACCESS.WRITE],
+    ['the server is open', { allow: ['anyone'] }, {}, tcp('1.1.1.1'), ACCESS.WRITE],
+    ['anyone may read the device', {}, { 'allow-read': ['anyone'] }, tcp('::1'), ACCESS.READ],
     ['a rule allows the client', { allow: ['uid:1'] }, {}, unix(1), ACCESS.WRITE],
     ['the rules allow only others', { allow: ['uid:1'] }, {}, unix(2), ACCESS.NONE],
     [
@@ -139,6 +155,24 @@ describe('a policy', () => {
     ['the daemon itself attaches it', { allow: ['uid:1'] }, {}, INTERNAL_CLIENT, ACCESS.WRITE],
   ] as const)('grants the right access when %s', (_, config, device, client, expected) => {
     expect(checkAccess(config, device, client)).toBe(expected);
+  });
+
+  it.each([
+    [{}, {}, tcp('::1'), `the line allow = ["uid:${process.geteuid?.()}", "address:::1"] at`],
+    [{ allow: ['uid:1'] }, {}, unix(2), 'add "uid:2" to allow in'],
+    [{ allow: [] }, {}, tcp('::1', alice), 'add "subject:CN=alice" to allow in'],
+    [{}, forAlice, tcp('::1', bob), 'add "psk:bob" to allow under [device.data] in'],
+    [{ 'allow-snapshots': [] }, {}, unix(2), 'add "uid:2" to allow-snapshots in'],
+  ] as const)('names the rule that would admit a client under %j and %j', (config: object, device: object, client, advice) => {
+    const snapshot = { name: 'data@mon', parent: data } as NegotiableExport;
+    const rules = buildAccessPolicy({ config, devices: { data: device } }).rulesFor(client);
+    expect(rules.getAccess(snapshot)).toBe(ACCESS.NONE);
+    expect(rules.explainDenial?.(snapshot)).toContain(advice);
+  });
+
+  it('suggests no rule for an export whose rules the configuration cannot change', () => {
+    const policy = buildAccessPolicy({ config: {}, devices: {} }, () => ({ allow: ['uid:0'] }));
+    expect(policy.rulesFor(unix(2)).explainDenial?.(data)).toBeUndefined();
   });
 
   it('exempts only Unix sockets from required TLS with plain-unix', () => {

@@ -73,7 +73,8 @@ function serve(options: Partial<NbdServerOptions> = {}): TestServer {
   const target = new Export({ name: 'disk', device });
   table.add(target);
   const limits = { handshakeTimeoutMs: NEVER_MS, ...options.limits };
-  const server = new NbdServer({ ...NO_STORES, exports: table, loop, ...options, limits });
+  const policy = new AccessPolicy(TLS_MODE.OFF, { allow: [{ kind: 'anyone' }] });
+  const server = new NbdServer({ ...NO_STORES, exports: table, loop, policy, ...options, limits });
   servers.push(server);
   return { server, table, device, target };
 }

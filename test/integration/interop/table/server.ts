@@ -177,7 +177,8 @@ export class InteropServer {
  * `secret`. `certificates` is the directory with the server's certificate.
  */
 function buildConfig(certificates: string): string {
-  return `[tls]
+  return `allow = ["anyone"]
+[tls]
 mode = "selective"
 certificates = "${certificates}"
 psk-file = "keys.psk"
