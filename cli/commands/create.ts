@@ -14,12 +14,14 @@ import { reflow } from '../../core/control/reflow.ts';
 import {
   resolveLegPath,
   CommandContext,
+  DEFAULT_CONTROL_SOCKET,
   collectLegsOption,
   createEpochOption,
   withExample,
   withShortHelp,
   parseLegOption,
 } from '../client/context.ts';
+import { SENDMAIL } from '../monitor/channels.ts';
 import {
   addLayoutFlags,
   addOptionFlags,
@@ -206,8 +208,17 @@ async function create(
     ...describeSharedDisks(mirror ?? []).map((text) => `warning: ${text}`),
     ...formatFreeSpaceWarnings(report),
     ...formatSnapshotHint(mirror ?? [], options),
+    ...(await formatAlertWarning(context)),
   ];
   context.print({ ...report, ...(warnings.length > 0 && { warnings }) }, [...lines, ...warnings]);
+}
+
+/** Returns a warning if alerts may reach nobody. The service watches only the daemon with the default socket. */
+async function formatAlertWarning({ control }: CommandContext): Promise<string[]> {
+  if (control !== DEFAULT_CONTROL_SOCKET) return [];
+  const { checkMonitor } = await import('../local/monitor/check.ts');
+  const { finding, remedy } = await checkMonitor(SENDMAIL);
+  return remedy === null ? [] : [`warning: ${finding}. To change that, ${remedy}`];
 }
 
 function splitLegList(legs: string[] | undefined): string[] | undefined {

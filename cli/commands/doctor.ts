@@ -1,7 +1,8 @@
 // `dmio doctor` checks whether this host meets the requirements of the dmiod daemon.
 
 import type { Command } from 'commander';
-import { CommandContext, withExample } from '../client/context.ts';
+import { CommandContext, DEFAULT_CONTROL_SOCKET, withExample } from '../client/context.ts';
+import { SENDMAIL } from '../monitor/channels.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
 import { reflow } from '../../core/control/reflow.ts';
@@ -21,7 +22,8 @@ export function addDoctor(program: Command): void {
     .description(
       reflow(`
         Check the requirements of dmiod on this host, including the nbd kernel module, nbd-client,
-        io_uring, privileges, resource limits, udev and LVM, vm.watermark_boost_factor, the monitor,
+        io_uring, privileges, resource limits, udev and LVM, vm.watermark_boost_factor, the
+        destinations of the running monitor, access rules that have no effect,
         the error recovery control (smartctl -l scterc) and kernel timeout of the disks below the legs,
         legs that share a disk, certificates that expire soon, the witness, and
         whether the daemon is reachable and protected against a shortage of memory. Each problem is
@@ -40,10 +42,13 @@ export function addDoctor(program: Command): void {
     // The import is dynamic to keep the other commands fast to start.
     const { runHostChecks, checkMemoryProtection } = await import('../local/tools/doctor.ts');
     const { checkErrorRecovery } = await import('../local/tools/error-recovery.ts');
+    const { checkMonitor } = await import('../local/monitor/check.ts');
     const daemon = await checkDaemon(context);
     const devices = await listDevices(context);
     const checks = [
       ...(await runHostChecks(options.installLvmFilter === true)),
+      await checkMonitor(SENDMAIL),
+      ...(await checkAccessRules(context, devices)),
       checkMemoryProtection(daemon.memory),
       ...(await checkErrorRecovery(devices && listLocalLegs(devices))),
       ...(await checkSeparateDisks(devices ?? [])),
@@ -72,6 +77,13 @@ async function listDevices(context: CommandContext): Promise<readonly DeviceStat
     if (error instanceof ControlError) return null;
     throw error;
   }
+}
+
+/** The default config file says nothing about a daemon with another socket. */
+async function checkAccessRules(context: CommandContext, devices: readonly DeviceStatus[] | null) {
+  if (devices === null || context.control !== DEFAULT_CONTROL_SOCKET) return [];
+  const { checkDefaultAccessRules } = await import('../local/tools/doctor.ts');
+  return checkDefaultAccessRules(devices.map(({ name }) => name));
 }
 
 /** Returns the paths of the legs on this host. */

@@ -18,13 +18,15 @@ import {
   SEND_TIMEOUT_MS,
   SENDMAIL,
   type Channel,
-  collectWebhookUrls,
 } from '../monitor/channels.ts';
 import { waitForStaleMount } from '../monitor/stale-mount.ts';
 import { MonitorState } from '../monitor/state.ts';
 import { CommandContext, withExample } from '../client/context.ts';
 
 interface MonitorOptions {
+  config?: string;
+  user?: string;
+  convert?: boolean;
   mail?: string;
   webhook?: string;
   webhookFile?: string;
@@ -34,7 +36,7 @@ interface MonitorOptions {
 }
 
 const NO_DESTINATION =
-  'No test alert was sent: without --mail, --webhook or --run, alerts go only to standard output.';
+  'No test alert was sent: without a destination, alerts go only to standard output.';
 
 const TEST_ALERT: Alert = {
   kind: 'test',
@@ -64,11 +66,12 @@ export function addMonitor(program: Command): void {
         output. A failed delivery is retried every 30 seconds, and does not delay the other destinations.
         A webhook or program is given up after 20 attempts, and mail never.
 
-        The command runs in the foreground until it is stopped. To run it as a service, put a line such
-        as OPTIONS="--mail you@example.org" in /etc/dmiod/monitor and run "systemctl enable --now
-        dmiod-monitor". The service reads webhook URLs from /etc/dmiod/webhook.
+        The command runs in the foreground until it is stopped. The package runs it as
+        dmiod-monitor.service, which mails root. To choose other destinations, set [alerts] in
+        /etc/dmiod/dmiod.toml, and run "systemctl restart dmiod-monitor". See dmiod.toml(5).
       `),
     )
+    .option('--config <FILE>', 'send alerts to the destinations in [alerts] of this file')
     .option('--mail <ADDRESS>', `send alerts to this email address, using ${SENDMAIL}`)
     .option(
       '--webhook <URL>',
@@ -89,18 +92,39 @@ export function addMonitor(program: Command): void {
       '--state-file <FILE>',
       'remember the devices and the last event in FILE, to report what happens while the monitor is stopped',
     )
-    .option('--test', 'send a test alert and exit');
+    .option('--user <NAME>', 'change to this user and group after reading the destinations')
+    .option('--test', "send a test alert and exit; the default destinations are the service's")
+    .option(
+      '--convert',
+      'move the destinations in the obsolete /etc/dmiod/monitor into dmiod.toml, and exit',
+    );
   withExample(
     command,
-    'dmio monitor --mail root --test',
+    'dmio monitor --test',
     "dmio monitor --webhook 'https://ntfy.sh/TOPIC?tpl=1&m={{.text}}'",
   );
-  command.action((options: MonitorOptions) => runMonitor(new CommandContext(command), options));
+  command.action((options: MonitorOptions) =>
+    options.convert === true ? convert(options) : runMonitor(new CommandContext(command), options),
+  );
+}
+
+async function convert({ config }: MonitorOptions): Promise<void> {
+  const { convertOldFile } = await import('../local/monitor/old-file.ts');
+  const backup = await convertOldFile(config);
+  if (backup !== null)
+    process.stdout.write(`Moved the destinations of alerts into dmiod.toml, and kept ${backup}.\n`);
 }
 
 async function runMonitor(context: CommandContext, options: MonitorOptions): Promise<void> {
-  const channels = createChannels(options);
+  const { startMonitor } = await import('../local/monitor/start.ts');
+  const { mail, webhooks, run, errors } = startMonitor(options);
+  const channels = [
+    ...webhooks.map(createWebhookChannel),
+    ...mail.map((address) => createMailChannel(address)),
+    ...run.map(createProgramChannel),
+  ];
   if (options.test === true) {
+    if (errors[0] !== undefined) throw new ControlError('bad-config', errors[0]);
     const results = await Promise.all(channels.map((channel) => channel.sendOnce(TEST_ALERT)));
     if (results.includes(false))
       throw new ControlError('io', 'cannot send the test alert; see the errors above');
@@ -109,13 +133,21 @@ async function runMonitor(context: CommandContext, options: MonitorOptions): Pro
   }
   // Setting the title overwrites the arguments in /proc/PID/cmdline, which every user can read.
   if (options.webhook !== undefined) process.title = 'dmio monitor';
+  const send = (alerts: readonly Alert[]): void => {
+    for (const alert of alerts) context.print(alert, [alert.message]);
+    for (const channel of channels) channel.enqueue(alerts);
+  };
+  if (errors.length > 0) send(errors.map(createConfigAlert));
   await announceStart(context, channels);
   const known = new MonitorState(options.stateFile ?? null);
   if (options.stateFile !== undefined) void exitIfSandboxIsStale(options.stateFile);
-  for await (const alerts of followAlerts(context, { known })) {
-    for (const alert of alerts) context.print(alert, [alert.message]);
-    for (const channel of channels) channel.enqueue(alerts);
-  }
+  for await (const alerts of followAlerts(context, { known })) send(alerts);
+}
+
+function createConfigAlert(error: string): Alert {
+  const subject = 'The configuration has a mistake, so alerts may miss a destination';
+  const message = `${subject}: ${error}`;
+  return { kind: 'bad-config', device: '', leg: null, health: 'ATTENTION', subject, message };
 }
 
 /** Says what the monitor watches, and where its alerts go. Standard output has only the alerts. */
@@ -144,11 +176,4 @@ async function exitIfSandboxIsStale(stateFile: string): Promise<void> {
     `Exiting, because the filesystem of ${stateFile} has become writable, but only for new services.\n`,
   );
   process.exit(EXIT.FAILED);
-}
-
-function createChannels({ mail, webhook, webhookFile, run }: MonitorOptions): readonly Channel[] {
-  const channels = collectWebhookUrls(webhook, webhookFile).map(createWebhookChannel);
-  if (mail !== undefined) channels.push(createMailChannel(mail));
-  if (run !== undefined) channels.push(createProgramChannel(run));
-  return channels;
 }

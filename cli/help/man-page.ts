@@ -60,8 +60,10 @@ const FILES = [
     '/run/dmiod/control.sock',
     "Control socket of the daemon, accessible to root and the socket's group.",
   ],
-  ['/etc/dmiod/dmiod.toml', 'Optional configuration file of the daemon; see dmiod.toml(5).'],
-  ['/etc/dmiod/monitor', 'Options for dmiod-monitor.service, in the form OPTIONS="...".'],
+  [
+    '/etc/dmiod/dmiod.toml',
+    'Optional configuration file of the daemon and the monitor; see dmiod.toml(5).',
+  ],
   ['/etc/dmiod/webhook', 'Webhook URLs for dmiod-monitor.service, one per line. Use mode 0600.'],
   ['/usr/share/doc/dmiod', 'Tutorial, how-to guides and troubleshooting.'],
   ['/var/lib/dmiod', 'State directory, which contains the device records and the event log.'],

@@ -26,7 +26,7 @@ import { ANSWER_TIMEOUT_MS, StatusCache } from './status-cache.ts';
 export interface Alert {
   /**
    * The kind of the underlying event, the result of `getAlertKind`, or one of `safe` (no condition is
-   * left), `device-vanished`, `daemon-gone`, `daemon-back` and `test`.
+   * left), `device-vanished`, `daemon-gone`, `daemon-back`, `bad-config` and `test`.
    */
   readonly kind: string;
   readonly device: string;

@@ -7,10 +7,6 @@ import { hostname } from 'node:os';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { formatMail, prefixText, type Alert } from './alerts.ts';
 import { runProgram } from '../../daemon/host/os/programs.ts';
-import { existsSync, readFileSync, statSync } from 'node:fs';
-import { join } from 'node:path';
-import { ControlError } from '../../core/control/error.ts';
-import { shellQuote } from '../../core/control/shell-quote.ts';
 
 /** Makes one attempt to send a message. Resolves to null on success, or to the reason for the failure. */
 type Delivery = () => Promise<string | null>;
@@ -39,6 +35,8 @@ export class Channel {
   private readonly queue: Delivery[] = [];
   private readonly retries: Retries;
   private isSending = false;
+  /** The failure that has been reported since the last batch or success, if any. */
+  private lastFailure: string | null = null;
 
   /**
    * @param name identifies the destination in messages, and must not contain a secret
@@ -56,6 +54,7 @@ export class Channel {
 
   /** Queues a batch and returns at once. Failed attempts are reported on standard error. */
   enqueue(batch: readonly Alert[]): void {
+    this.lastFailure = null;
     this.queue.push(...this.prepare(batch));
     while (this.queue.length > MAX_QUEUED) {
       this.queue.shift();
@@ -85,7 +84,9 @@ export class Channel {
 
   private async attempt(send: Delivery): Promise<boolean> {
     const reason = await send();
-    if (reason !== null) this.report(reason);
+    // A host without a mail program would otherwise log the same line every 30 seconds.
+    if (reason !== null && reason !== this.lastFailure) this.report(reason);
+    this.lastFailure = reason;
     return reason === null;
   }
 
@@ -183,63 +184,4 @@ async function postWebhook(url: URL, alert: Alert): Promise<string | null> {
     if (name === 'TimeoutError') return `no response within ${SEND_TIMEOUT_MS / 1000} seconds`;
     return cause?.code ?? 'the request failed';
   }
-}
-
-// Collects the webhook URLs of `dmio monitor`. The URL of a chat service's webhook is also its
-// password, so no error message in this file repeats a URL.
-
-/** The name of the systemd credential that dmiod-monitor.service loads from /etc/dmiod/webhook. */
-const CREDENTIAL_NAME = 'webhook';
-const OTHERS_READ_WRITE = 0o006;
-
-/**
- * Returns the URLs from `--webhook`, from `--webhook-file` and from the systemd credential
- * `webhook`, as far as those are present.
- * @throws ControlError with code `bad-argument` if a URL is invalid, or if the file is unreadable,
- *   has no URL or is accessible to all users
- */
-export function collectWebhookUrls(option: string | undefined, file: string | undefined): URL[] {
-  const urls = option === undefined ? [] : [parseUrl(option, '--webhook')];
-  if (file !== undefined) {
-    const fromFile = readUrlFile(file);
-    if (fromFile.length === 0)
-      throw new ControlError('bad-argument', `${file} has no webhook URL. Add one URL per line`);
-    urls.push(...fromFile);
-  }
-  const directory = process.env['CREDENTIALS_DIRECTORY'] ?? '';
-  const credential = join(directory, CREDENTIAL_NAME);
-  if (directory !== '' && existsSync(credential)) urls.push(...readUrlFile(credential));
-  return urls;
-}
-
-function readUrlFile(file: string): URL[] {
-  let text: string;
-  let mode: number;
-  try {
-    mode = statSync(file).mode;
-    text = readFileSync(file, 'utf8');
-  } catch (error) {
-    const reason = (error as Error).message;
-    throw new ControlError('bad-argument', `cannot read the webhook file ${file}: ${reason}`);
-  }
-  if ((mode & OTHERS_READ_WRITE) !== 0) {
-    throw new ControlError(
-      'bad-argument',
-      `the webhook file ${file} is accessible to all users. To protect it, run: chmod 600 ${shellQuote(file)}`,
-    );
-  }
-  return text
-    .split('\n')
-    .flatMap((line, i) => (/^\s*(#|$)/.test(line) ? [] : [parseUrl(line, `${file}:${i + 1}`)]));
-}
-
-function parseUrl(text: string, source: string): URL {
-  const url = URL.canParse(text) ? new URL(text) : null;
-  // fetch() refuses a URL with a user name or password.
-  if (url !== null && /^https?:$/.test(url.protocol) && url.username + url.password === '')
-    return url;
-  throw new ControlError(
-    'bad-argument',
-    `${source}: a webhook URL must start with http:// or https://, and must not contain USER:PASSWORD@`,
-  );
 }

@@ -4,6 +4,7 @@
  */
 import { statSync } from 'node:fs';
 import { join, resolve } from 'node:path';
+import { isDeepStrictEqual } from 'node:util';
 import { ENABLED_UNITS_DIR } from '../nbd/attach/boot-attachments.ts';
 import { Command, CommanderError, InvalidArgumentError, Option } from 'commander';
 import { isSystemError } from '../../core/base/expected-errors.ts';
@@ -238,13 +239,19 @@ async function checkConfig(options: Options): Promise<number> {
   // A user who cannot see the records gets no warning about devices.
   const hasRecord = (name: string): boolean => {
     try {
-      return statSync(join(stateDir, 'devices', `${name}.json`), { throwIfNoEntry: false }) !== undefined;
+      return (
+        statSync(join(stateDir, 'devices', `${name}.json`), { throwIfNoEntry: false }) !== undefined
+      );
     } catch (error) {
       if (!isSystemError(error)) throw error;
       return true;
     }
   };
-  for (const warning of listAccessWarnings(config, options.listen ?? config.listen ?? [], hasRecord))
+  for (const warning of listAccessWarnings(
+    config,
+    options.listen ?? config.listen ?? [],
+    hasRecord,
+  ))
     process.stderr.write(`dmiod: warning: ${warning}\n`);
   const witness = config.peers && toPeers(config.peers, options.hostName).witness;
   if (!reportWitness(await checkWitness(witness ?? null))) return EXIT.FAILED;
@@ -325,6 +332,8 @@ async function serve(options: Options, { runtimeDir, accepted, fallback }: Start
       await daemon.reload(newConfig);
       accept(newText);
       logAccessWarnings(newConfig);
+      if (!isDeepStrictEqual(newConfig.alerts, config.alerts))
+        log.warn({}, 'changes to [alerts] take effect with: systemctl restart dmiod-monitor');
     } catch (error) {
       const reason = getErrorMessage(error);
       log.error({ reason }, 'cannot reload the config file');

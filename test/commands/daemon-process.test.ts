@@ -3,6 +3,7 @@
 //
 // `dmio serve` serves a single device without a separate daemon.
 import { shellQuote } from '../../core/control/shell-quote.ts';
+import { needs, OTHER_UID } from '../support/capabilities.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import {
   dmio,
@@ -87,6 +88,19 @@ describe('dmio serve', () => {
     expect(uri).toMatch(/^nbd:\/\/127\.0\.0\.1:\d+\/data$/);
     expect(runSync(sandbox.dir, 'nbdinfo', uri).stdout).toContain('is_read_only: true');
     expect(await serve.stop()).toBe(0);
+  });
+
+  describe('with several users', () => {
+    needs('setuid');
+
+    it('refuses another user on its TCP port', async () => {
+      createSparseFile(sandbox.path('a.img'), 2 ** 20);
+      const serve = await startServe(sandbox.dir, '--linear', 'a.img', '--port', '0');
+      const uri = /at (nbd:\S+)\n/.exec(serve.stdout)?.[1] ?? '';
+      const { stderr } = runSync('/', 'setpriv', `--reuid=${OTHER_UID}`, 'nbdinfo', uri);
+      expect(stderr).toMatch(/policy/);
+      expect(await serve.stop()).toBe(0);
+    });
   });
 
   it('serves a socket that the client passes in', () => {

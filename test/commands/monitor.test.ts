@@ -161,7 +161,8 @@ it('runs a program and posts JSON to a webhook, and reports a failed delivery', 
 });
 
 it('does not claim to have sent a test alert when no destination is given', async () => {
-  expect(await ok('monitor --test')).toMatch(/^No test alert was sent: /);
+  writeFileSync('dmiod.toml', '[alerts]\nmail = []');
+  expect(await ok('monitor --test --config dmiod.toml')).toMatch(/^No test alert was sent: /);
 });
 
 it('reports a mirror that vanishes with the state directory, and its return', async () => {

@@ -157,7 +157,10 @@ describe('access', () => {
     const uri = formatNbdUri(address, 'disk');
     const read = () => runAsync('.', 'qemu-io', '-f', 'raw', '-c', 'read 0 512', uri);
     const line = `allow = ["uid:${uid}", "address:127.0.0.1"]`;
-    expect(await read()).toMatchObject({ code: 1, stderr: expect.stringContaining(line) as string });
+    expect(await read()).toMatchObject({
+      code: 1,
+      stderr: expect.stringContaining(line) as string,
+    });
     expect(log.lines).toContain(line.replaceAll('"', '\\"'));
     await reload(line);
     expect((await read()).code).toBe(0);

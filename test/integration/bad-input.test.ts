@@ -70,12 +70,17 @@ it('reports an unknown config key with the file, the line and the allowed keys',
     expectErrorLine(
       dmiod(sandbox.dir, '--config', 'bad.toml', ...extraArgs),
       1,
-      'bad.toml:4: key "colour": unknown key (allowed: control, state-dir, listen, socket-mode, metrics, allow-remote-metrics, engine, log-level, auto-re-add, re-add-delay, allow-plain-tcp, allow, allow-read, allow-snapshots, [tls], [limits], [peers], [device.NAME])',
+      'bad.toml:4: key "colour": unknown key (allowed: control, state-dir, listen, socket-mode, metrics, allow-remote-metrics, engine, log-level, auto-re-add, re-add-delay, allow-plain-tcp, allow, allow-read, allow-snapshots, [tls], [limits], [peers], [alerts], [device.NAME])',
     );
   }
   writeFileSync(sandbox.path('good.toml'), 'engine = "auto"\n');
   const good = dmiod(sandbox.dir, '--config', 'good.toml', '--check-config');
   expect(good).toEqual({ code: 0, stdout: 'OK\n', stderr: '' });
+  writeFileSync(sandbox.path('idle.toml'), 'state-dir = "none"\n[device.dta]\nallow = []\n');
+  expect(dmiod(sandbox.dir, '--config', 'idle.toml', '--check-config')).toMatchObject({
+    code: 0,
+    stderr: expect.stringContaining('warning: [device.dta] has no effect') as string,
+  });
 });
 
 it.each([

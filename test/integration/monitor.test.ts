@@ -1,11 +1,12 @@
 // Runs `dmio monitor` as a process, connected to the read-only status socket of a real daemon.
 import { once } from 'node:events';
-import { existsSync, mkdirSync, readFileSync, writeFileSync } from 'node:fs';
+import { existsSync, readFileSync, writeFileSync } from 'node:fs';
 import { createServer } from 'node:http';
 import type { AddressInfo } from 'node:net';
 import { join } from 'node:path';
 
-import { dmio, startDaemon, startWithWrapper } from '../support/process/programs.ts';
+import { readReport } from '../../cli/local/monitor/report.ts';
+import { dmio, startDaemon, startProgram, startWithWrapper } from '../support/process/programs.ts';
 import { DMIO } from '../support/process/test-process.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
 
@@ -28,12 +29,12 @@ it('delivers every alert to a working webhook while another webhook and a progra
   }).listen(0, '127.0.0.1');
   await once(server, 'listening');
   const origin = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
-  mkdirSync(join(dir, 'credentials'));
-  writeFileSync(join(dir, 'credentials/webhook'), `${origin}/working\n`, { mode: 0o400 });
+  writeFileSync(join(dir, 'webhook'), `${origin}/working\n`, { mode: 0o400 });
+  writeFileSync(join(dir, 'dmiod.toml'), '[alerts]\nmail = []\n');
   const monitor = startWithWrapper(
-    ['env', 'CREDENTIALS_DIRECTORY=credentials'],
+    ['env', 'RUNTIME_DIRECTORY=.'],
     dir,
-    ...[DMIO, ...STATUS_SOCKET, 'monitor', '--state-file', 'known'],
+    ...[DMIO, ...STATUS_SOCKET, 'monitor', '--config', 'dmiod.toml', '--state-file', 'known'],
     ...['--webhook', `${origin}/SECRET`, '--run', '/bin/false'],
   );
   try {
@@ -44,14 +45,34 @@ it('delivers every alert to a working webhook while another webhook and a progra
     await monitor.waitUntil(() => monitor.stderr.includes('status.sock: m, n.'));
     expect(monitor.stderr).toContain(`the webhook at ${origin}, and /bin/false.`);
     expect(readFileSync(`/proc/${monitor.pid}/cmdline`, 'utf8')).not.toContain('SECRET');
+    expect(readReport(dir)?.destinations).toEqual({
+      mail: [],
+      webhooks: [origin, origin],
+      run: ['/bin/false'],
+    });
     for (const name of ['m', 'n']) {
       expect(dmio(dir, 'leg', 'fail', name, '1').code).toBe(0);
       await monitor.waitUntil(() => posted.includes(`"kind":"degraded","device":"${name}"`));
     }
     await monitor.waitUntil(() => monitor.stderr.includes('to /bin/false: exit code 1'));
+    // systemd restarts the monitor, which then reads the old file.
+    writeFileSync(join(dir, 'monitor'), 'OPTIONS="--run /bin/true"\n');
+    expect(await monitor.exited).toBe(1);
   } finally {
     await monitor.stop();
     await daemon.stop();
     server.close().closeAllConnections();
   }
+});
+
+it('keeps running with an invalid config file, and sends an alert about it', async () => {
+  const broken = createTempDir();
+  writeFileSync(join(broken, 'handler'), '#!/bin/sh\necho "handled $1" >&2\n', { mode: 0o755 });
+  const config = 'engine = "diesel"\n[alerts]\nmail = "nobody"\nrun = "handler"\n';
+  writeFileSync(join(broken, 'dmiod.toml'), config);
+  const args = [...STATUS_SOCKET, 'monitor', '--config', 'dmiod.toml'];
+  const monitor = startProgram(broken, DMIO, ...args);
+  await monitor.waitUntil(() => monitor.stderr.includes('handled bad-config'));
+  await monitor.waitUntil(() => monitor.stderr.includes('Waiting for the daemon'));
+  await monitor.stop();
 });

@@ -17,11 +17,12 @@ import { openssl } from '../../../daemon/host/data-path/openssl.ts';
 import { PR_GET_IO_FLUSHER, systemCalls } from '../../../daemon/host/os/syscalls.ts';
 import { describeError } from '../../../daemon/host/os/system-error.ts';
 import { loadConfig } from '../../../daemon/service/config/load.ts';
+import { listAccessWarnings } from '../../../daemon/service/config/access-warnings.ts';
 import { toWitness } from '../../../daemon/service/config/peers.ts';
 import { checkWitness } from '../../../daemon/witness/check.ts';
 import type { HostCheck } from './host-check.ts';
 import { checkLvm, installLvmFilter } from './lvm-check.ts';
-import { findProgram, runProgramSync } from '../../../daemon/host/os/programs.ts';
+import { findProgram } from '../../../daemon/host/os/programs.ts';
 import { tryReadFile } from '../../../daemon/host/os/try-read.ts';
 
 /**
@@ -34,8 +35,8 @@ const MIN_LOCKED_BYTES = 8 * 2 ** 20;
 
 /**
  * Runs all checks and returns the results in display order. The PR_SET_IO_FLUSHER check is omitted
- * if the FFI library for system calls cannot be loaded, and the checks of the monitor, udev and LVM on
- * a host without systemd or those programs.
+ * if the FFI library for system calls cannot be loaded, and the checks of udev and LVM on
+ * a host without those programs.
  * @param installsLvmFilter first run `installLvmFilter`, and throw its errors
  */
 export async function runHostChecks(installsLvmFilter = false): Promise<readonly HostCheck[]> {
@@ -66,7 +67,6 @@ export async function runHostChecks(installsLvmFilter = false): Promise<readonly
     ),
     ...checkWatermarkBoost(tryReadFile('/proc/sys/vm/watermark_boost_factor')),
     checkSystemd(),
-    ...(isSystemdRunning() ? [checkMonitor()] : []),
     ...(isUdevRunning() ? [checkUdevRules()] : []),
     ...(await checkLvm()),
   ];
@@ -77,6 +77,21 @@ export async function checkDefaultWitness(): Promise<readonly WitnessCheck[]> {
   try {
     return await checkWitness(toWitness(loadConfig(undefined, true).peers));
   } catch (error) {
+    if (!(error instanceof ControlError)) throw error;
+    return [];
+  }
+}
+
+/** Returns a warning for each access setting of the default config file that has no effect on these devices. */
+export function checkDefaultAccessRules(devices: readonly string[]): readonly HostCheck[] {
+  try {
+    const config = loadConfig(undefined, true);
+    const remedy = 'after the change, run: systemctl reload dmiod';
+    return listAccessWarnings(config, config.listen ?? [], (name) => devices.includes(name)).map(
+      (finding) => makeCheck('access rules', 'warn', finding, remedy),
+    );
+  } catch (error) {
+    // The check of the monitor reports an unusable file.
     if (!(error instanceof ControlError)) throw error;
     return [];
   }
@@ -287,22 +302,9 @@ export function checkWatermarkBoost(factor: string | undefined): readonly HostCh
   return [makeCheck(name, 'warn', finding, remedy)];
 }
 
-function checkMonitor(): HostCheck {
-  const unit = 'dmiod-monitor.service';
-  const isEnabled = runProgramSync('systemctl', ['--quiet', 'is-enabled', unit]).code === 0;
-  if (isEnabled) return makeCheck('monitor', 'ok', `${unit} is enabled`, null);
-  const finding = `${unit} is not enabled, so dmiod sends no alert when a disk fails`;
-  const remedy = `set a destination in /etc/dmiod/monitor, and run: systemctl enable --now ${unit}`;
-  return makeCheck('monitor', 'warn', finding, remedy);
-}
-
-function isSystemdRunning(): boolean {
-  return existsSync('/run/systemd/system');
-}
-
 /** Warns if systemd is not running, because something else must then restart the daemon. */
 function checkSystemd(): HostCheck {
-  if (isSystemdRunning()) return makeCheck('systemd', 'ok', 'running', null);
+  if (existsSync('/run/systemd/system')) return makeCheck('systemd', 'ok', 'running', null);
   return makeCheck(
     'systemd',
     'warn',

@@ -67,7 +67,9 @@ function parseIpv6(address: string): readonly number[] {
 /** Returns the sockets in the IPv4 or IPv6 TCP table, or an empty list if it cannot be read. */
 export function listTcpSockets(table: 'tcp' | 'tcp6'): readonly TcpSocket[] {
   return readTableLines(table).map((line) => {
-    const [, local = '', peer = '', state = '', , , , uid = '', , inode = ''] = line.trim().split(/\s+/);
+    const [, local = '', peer = '', state = '', , , , uid = '', , inode = ''] = line
+      .trim()
+      .split(/\s+/);
     return { name: `${local} ${peer}`, state, uid, inode };
   });
 }

@@ -259,7 +259,8 @@ export class AccessPolicy {
       return undefined;
     if (section?.needsTls === true && client.tls === null) return undefined;
     const file = "the server's configuration file";
-    const addTo = (list: string): string => `To admit the client, add ${rule} to ${list} in ${file}`;
+    const addTo = (list: string): string =>
+      `To admit the client, add ${rule} to ${list} in ${file}`;
     if (this.accessTo(client, name) >= ACCESS.READ) return addTo('allow-snapshots');
     if (hasRules(section)) return addTo(`allow under [device.${name}]`);
     if (hasRules(this.defaultAccess)) return addTo('allow');

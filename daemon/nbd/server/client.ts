@@ -98,7 +98,11 @@ export function identifyClient(socket: Socket): ClientIdentity {
     const normalize = (ip: string): string =>
       ip.replace(/^::ffff:(?=\d+\.)/i, '').replace(/%.*$/, '');
     const { remotePort = 0, localAddress = '0.0.0.0', localPort = 0 } = socket;
-    const ends = { port: remotePort, serverAddress: normalize(localAddress), serverPort: localPort };
+    const ends = {
+      port: remotePort,
+      serverAddress: normalize(localAddress),
+      serverPort: localPort,
+    };
     return { kind: 'tcp', address: normalize(remoteAddress), ends, credentials: null, tls: null };
   }
   const fd = getSocketFd(socket);

@@ -10,6 +10,7 @@ import { ControlError } from '../../../core/control/error.ts';
 import { openssl } from '../../host/data-path/openssl.ts';
 import { getErrorCode, describeError } from '../../host/os/system-error.ts';
 import { loadPeerKeys } from '../../nbd/tls/peer-keys.ts';
+import { resolveAlertPaths, validateAlertFiles } from './alerts.ts';
 import { validatePlainTcp, validateTlsFiles, type TlsFileCheck } from './network.ts';
 import { WITNESS_FILE_KEYS } from './peers.ts';
 import { configSchema } from './schema.ts';
@@ -25,7 +26,8 @@ export const NO_CONFIG: Config = { device: withoutPrototype({}) };
  * Reads and validates the config file at `explicitPath`, or the default file. Only the default file
  * may be absent, in which case the configuration is empty. `allowPlainTcp` is true if the command
  * line permits unencrypted connections from other hosts (--allow-plain-tcp). `tlsFiles` selects how
- * thoroughly the files named in `[tls]` are checked.
+ * thoroughly the files named in `[tls]` are checked. `valid` also checks those in `[alerts]`, which the
+ * daemon does not need.
  * @throws ControlError with code `bad-config`. For a mistake in the file, the message has the form
  *   `FILE:LINE: key "x": problem`.
  */
@@ -42,7 +44,7 @@ export function loadConfig(
 export function readConfigText(explicitPath: string | undefined): string {
   const file = explicitPath ?? DEFAULT_CONFIG_FILE;
   try {
-    return readFileSync(file, 'utf8');
+    return new TextDecoder().decode(readFileSync(file));
   } catch (error) {
     if (explicitPath === undefined && getErrorCode(error) === 'ENOENT') return '';
     throw new ControlError('bad-config', `${file}: ${describeError(error)}`);
@@ -92,6 +94,11 @@ export function parseConfig(
   } catch (error) {
     const line = document.findLine(['peers', 'key-file']);
     throw errorAt(file, line, `key "peers.key-file": ${describeError(error)}`);
+  }
+  const alertError = tlsFiles === 'valid' ? validateAlertFiles(config.alerts) : undefined;
+  if (alertError !== undefined) {
+    const { key, message } = alertError;
+    throw errorAt(file, document.findLine(['alerts', key]), `key "alerts.${key}": ${message}`);
   }
   // Bind OpenSSL now, so that --check-config also fails if the daemon could not use it.
   const usesTls = (config.tls?.mode ?? 'off') !== 'off' || config.peers !== undefined;
@@ -143,11 +150,15 @@ function formatFirstIssue(file: string, document: TomlDocument, error: z.ZodErro
   return errorAt(file, first.line, `key "${first.path.map(String).join('.')}": ${first.message}`);
 }
 
-const DEVICE_HINT = '. The config file does not define devices: use dmio create and dmio set';
+/** What follows the error for an unknown key in a section. */
+const SECTION_HINTS: ReadonlyMap<PropertyKey | undefined, string> = new Map([
+  ['device', '. The config file does not define devices: use dmio create and dmio set'],
+  ['alerts', '. A webhook URL is a secret, and belongs in the file that webhook-file names'],
+]);
 
 function toConfigIssues(issue: z.core.$ZodIssue): readonly ConfigIssue[] {
   if (issue.code === 'unrecognized_keys') {
-    const hint = issue.path[0] === 'device' ? DEVICE_HINT : '';
+    const hint = SECTION_HINTS.get(issue.path[0]) ?? '';
     const message = `unknown key (allowed: ${formatAllowedKeys(issue.path)})${hint}`;
     return issue.keys.map((key) => ({ path: [...issue.path, key], message, isUnknownKey: true }));
   }
@@ -169,6 +180,7 @@ const TOML_TABLE_HEADERS: Readonly<Record<string, string>> = {
   tls: '[tls]',
   peers: '[peers]',
   limits: '[limits]',
+  alerts: '[alerts]',
 };
 
 function getSchemaShape([first]: readonly PropertyKey[]): object {
@@ -180,6 +192,8 @@ function getSchemaShape([first]: readonly PropertyKey[]): object {
       return shape.tls.unwrap().shape;
     case 'peers':
       return shape.peers.unwrap().shape;
+    case 'alerts':
+      return shape.alerts.unwrap().shape;
     case 'limits':
       return shape.limits.unwrap().shape;
     default:
@@ -189,7 +203,7 @@ function getSchemaShape([first]: readonly PropertyKey[]): object {
 
 function resolveConfigPaths(dir: string, config: Config): Config {
   const absolute = (path: string): string => resolve(dir, path);
-  const { control, listen, tls, peers } = config;
+  const { control, listen, tls, peers, alerts } = config;
   const stateDir = config['state-dir'];
   return {
     ...config,
@@ -219,6 +233,7 @@ function resolveConfigPaths(dir: string, config: Config): Config {
         ),
       },
     }),
+    ...(alerts !== undefined && { alerts: resolveAlertPaths(dir, alerts) }),
     device: withoutPrototype(config.device),
   };
 }

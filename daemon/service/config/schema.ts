@@ -9,6 +9,7 @@ import { validateDeviceName } from '../../../core/control/name.ts';
 import { METRICS_FORMAT, parseMetricsAddress } from '../../devices/monitoring/metrics.ts';
 import { LOG_LEVELS } from '../../host/log/levels.ts';
 import { LISTEN_FORMAT, parseListenAddress, validateSocketPath } from '../../nbd/server/listen.ts';
+import { alertsSchema } from './alerts.ts';
 import { ACCESS_KEYS, NETWORK_KEYS, checkRulesCanMatch, validateMetricsHost } from './network.ts';
 import { peersSchema } from './peers.ts';
 import { ENGINES } from '../../engine/uring/select-engine.ts';
@@ -91,6 +92,7 @@ export const configSchema = z
       .optional(),
     ...NETWORK_KEYS,
     peers: peersSchema.optional(),
+    alerts: alertsSchema.optional(),
     device: z.record(deviceName, device, { error: 'expected tables: [device.NAME]' }).default({}),
   })
   .superRefine((input, context) => {

@@ -61,7 +61,7 @@ export function parseTomlText(text: string): TomlDocument {
 }
 
 function createSyntaxError(text: string, line: number, reason: string): TomlError {
-  const lines = text.split('\n');
+  const lines = text.split(/\r?\n/);
   const unquoted = /^(\s*([\w.-]+)\s*=)\s*([^\s"'[{#][^"'#]*?)?\s*(#.*)?$/.exec(
     lines[line - 1] ?? '',
   );

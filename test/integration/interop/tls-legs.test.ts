@@ -71,7 +71,9 @@ beforeAll(async () => {
     const files = { certificates: dir, pskFile, verifyClients: true };
     const policy = new AccessPolicy(TLS_MODE.FORCED);
     const secure =
-      dir === undefined ? { policy: new AccessPolicy(TLS_MODE.OFF, { allow: [{ kind: 'anyone' }] }) } : { tls: new TlsTerminator(loadTlsCredentials(files)), policy };
+      dir === undefined
+        ? { policy: new AccessPolicy(TLS_MODE.OFF, { allow: [{ kind: 'anyone' }] }) }
+        : { tls: new TlsTerminator(loadTlsCredentials(files)), policy };
     const server = new NbdServer({ ...NO_STORES, exports, loop, ...secure });
     running.push(server);
     const bound = await server.listen({ kind: 'tcp', host: '127.0.0.1', port: 0 });

@@ -54,7 +54,7 @@ allow-read = ["gid:1"]
 
 const LISTEN_FORMAT = 'unix:PATH or tcp:HOST:PORT';
 const KEYS =
-  'control, state-dir, listen, socket-mode, metrics, allow-remote-metrics, engine, log-level, auto-re-add, re-add-delay, allow-plain-tcp, allow, allow-read, allow-snapshots, [tls], [limits], [peers], [device.NAME]';
+  'control, state-dir, listen, socket-mode, metrics, allow-remote-metrics, engine, log-level, auto-re-add, re-add-delay, allow-plain-tcp, allow, allow-read, allow-snapshots, [tls], [limits], [peers], [alerts], [device.NAME]';
 const DEVICE_KEYS = 'tls, allow, allow-read';
 
 /** A line that assigns an invalid value to a key, and the expected error message. */

@@ -20,10 +20,11 @@ describe('dmiod.toml(5)', () => {
   const page = readManPage('dmiod.toml.5');
 
   it('has an entry for every key, and for nothing else', () => {
-    const { tls, limits, peers, device, ...topLevel } = configSchema.shape;
+    const { tls, limits, peers, alerts, device, ...topLevel } = configSchema.shape;
     const tables = {
       '[tls]': tls.unwrap().shape,
       '[peers]': peers.unwrap().shape,
+      '[alerts]': alerts.unwrap().shape,
       '[limits]': limits.unwrap().shape,
       '[device.NAME]': device.unwrap().valueType.shape,
     };

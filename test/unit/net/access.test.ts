@@ -109,7 +109,13 @@ describe('a policy', () => {
     ],
     ['a socket has no identity', {}, {}, { ...unix(0), credentials: null }, ACCESS.NONE],
     ['a client has a key and there are no rules', { tls }, {}, tcp('::1', bob), ACCESS.WRITE],
-    ['a client has a certificate and there are no rules', { tls }, {}, tcp('::1', alice), ACCESS.WRITE],
+    [
+      'a client has a certificate and there are no rules',
+      { tls },
+      {},
+      tcp('::1', alice),
+      ACCESS.WRITE,
+    ],
     ['a client could open the Unix socket and there are no rules', {}, {}, unix(7), ACCESS.WRITE],
     ['the server is open', { allow: ['anyone'] }, {}, tcp('1.1.1.1'), ACCESS.WRITE],
     ['anyone may read the device', {}, { 'allow-read': ['anyone'] }, tcp('::1'), ACCESS.READ],
@@ -163,12 +169,15 @@ describe('a policy', () => {
     [{ allow: [] }, {}, tcp('::1', alice), 'add "subject:CN=alice" to allow in'],
     [{}, forAlice, tcp('::1', bob), 'add "psk:bob" to allow under [device.data] in'],
     [{ 'allow-snapshots': [] }, {}, unix(2), 'add "uid:2" to allow-snapshots in'],
-  ] as const)('names the rule that would admit a client under %j and %j', (config: object, device: object, client, advice) => {
-    const snapshot = { name: 'data@mon', parent: data } as NegotiableExport;
-    const rules = buildAccessPolicy({ config, devices: { data: device } }).rulesFor(client);
-    expect(rules.getAccess(snapshot)).toBe(ACCESS.NONE);
-    expect(rules.explainDenial?.(snapshot)).toContain(advice);
-  });
+  ] as const)(
+    'names the rule that would admit a client under %j and %j',
+    (config: object, device: object, client, advice) => {
+      const snapshot = { name: 'data@mon', parent: data } as NegotiableExport;
+      const rules = buildAccessPolicy({ config, devices: { data: device } }).rulesFor(client);
+      expect(rules.getAccess(snapshot)).toBe(ACCESS.NONE);
+      expect(rules.explainDenial?.(snapshot)).toContain(advice);
+    },
+  );
 
   it('suggests no rule for an export whose rules the configuration cannot change', () => {
     const policy = buildAccessPolicy({ config: {}, devices: {} }, () => ({ allow: ['uid:0'] }));
