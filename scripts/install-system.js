@@ -1,10 +1,18 @@
 // Implements `npm run install:system`, which installs dmiod under /usr/local and the systemd units,
-// udev rules and initramfs hook in /etc. The script does not start any service. Run it as root, or
+// udev rules and initramfs hook in /etc. The script enables and starts only the monitor. Run it as root, or
 // set DESTDIR to install into another directory.
 //
 // debian/rules passes --package, which installs everything except the configuration under /usr.
 import { execFileSync, spawnSync } from 'node:child_process';
-import { chmodSync, cpSync, existsSync, mkdirSync, rmSync, writeFileSync } from 'node:fs';
+import {
+  chmodSync,
+  cpSync,
+  existsSync,
+  mkdirSync,
+  readFileSync,
+  rmSync,
+  writeFileSync,
+} from 'node:fs';
 import { dirname, join, resolve } from 'node:path';
 import { listInstalledFiles, ROOT, updateInitramfs } from './system/files.js';
 
@@ -25,9 +33,22 @@ if (root === '/' && /^\/(home|root)\//.test(process.execPath)) {
 }
 // Root may have a restrictive umask, but every user must be able to run dmio.
 process.umask(0o022);
+// Enable the monitor only once, so that an administrator's `systemctl disable` lasts. Up to 1.0.0-rc.3, the
+// installation left it disabled, and its unit read an EnvironmentFile=.
+const monitorUnit = join(root, 'etc/systemd/system/dmiod-monitor.service');
+const enablesMonitor =
+  !existsSync(monitorUnit) || /^EnvironmentFile=/m.test(readFileSync(monitorUnit, 'utf8'));
 const files = listInstalledFiles(process.argv.includes('--package') ? 'usr' : 'usr/local');
-if (!existsSync(join(root, 'etc/dmiod/dmiod.toml'))) {
-  files.push({ path: 'etc/dmiod/dmiod.toml', copy: 'systemd/dmiod.toml' });
+const config = join(root, 'etc/dmiod/dmiod.toml');
+if (!existsSync(config))
+  install({
+    path: 'etc/dmiod/dmiod.toml',
+    generate: () => readFileSync(join(ROOT, 'systemd/dmiod.toml')),
+  });
+const convert = [join(ROOT, 'dist/bin/dmio.js'), 'monitor', '--convert', '--config', config];
+if (spawnSync(process.execPath, convert, { stdio: 'inherit' }).status !== 0) {
+  console.error('install:system: nothing was installed, because alerts would lose a destination.');
+  process.exit(1);
 }
 for (const file of files) install(file);
 mkdirSync(join(root, 'etc/dmiod/attach'), { recursive: true });
@@ -43,6 +64,12 @@ if (root === '/' && existsSync('/run/systemd/system')) {
   execFileSync('systemctl', ['daemon-reload']);
 }
 if (root === '/') updateInitramfs();
+// This comes last, because the monitor reports a daemon that has not started within a minute.
+if (root === '/' && existsSync('/run/systemd/system')) {
+  if (enablesMonitor) execFileSync('systemctl', ['--quiet', 'enable', 'dmiod-monitor']);
+  // This fails if the administrator has masked the unit.
+  spawnSync('systemctl', [enablesMonitor ? 'restart' : 'try-restart', 'dmiod-monitor']);
+}
 console.log('Installed. To start dmiod now and at every boot, run: systemctl enable --now dmiod');
 console.log(
   'To restart a running dmiod (devices stay attached), run: dmiod --check-config && systemctl restart dmiod',

@@ -1,10 +1,14 @@
 // Tests whether the daemon runs after sequences of package installs, upgrades and removals.
 // DpkgSandbox runs the real dpkg in a temporary root with a fake systemctl.
-import { existsSync, statSync, symlinkSync, truncateSync } from 'node:fs';
+import { existsSync, readFileSync, rmSync, statSync, truncateSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { DpkgSandbox } from '../../support/process/dpkg-sandbox.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
+
+const MONITOR = 'dmiod-monitor.service';
+const MONITOR_LINK = `etc/systemd/system/multi-user.target.wants/${MONITOR}`;
+const RESTARTED = ['dmiod.service', MONITOR];
 
 const dir = createTempDir();
 let count = 0;
@@ -30,7 +34,7 @@ it('restarts the daemon on upgrade only if it is running, even after an earlier 
   machine.install('2');
   machine.takeStarts();
   machine.install('3');
-  expect(machine.takeStarts()).toEqual(['dmiod.service']);
+  expect(machine.takeStarts()).toEqual(RESTARTED);
   machine.systemctl('stop', 'dmiod.service');
   machine.install('4');
   expect(machine.isRunning).toBe(false);
@@ -41,7 +45,7 @@ it('restarts the daemon and the monitor on upgrade, and no unit that would detac
   machine.systemctl('start', ...others);
   machine.takeStarts();
   machine.install('2');
-  expect(machine.takeStarts()).toEqual(['dmiod.service', 'dmiod-monitor.service']);
+  expect(machine.takeStarts()).toEqual(RESTARTED);
   expect(machine.systemctlLog).not.toMatch(/(^| )(stop|restart) /m);
 });
 
@@ -52,7 +56,7 @@ it('keeps the old daemon running until the new version accepts the configuration
   expect(machine.takeStarts()).toEqual([]);
   machine.write('etc/dmiod/dmiod.toml', '');
   machine.dpkg('--configure', 'dmiod');
-  expect(machine.takeStarts()).toEqual(['dmiod.service']);
+  expect(machine.takeStarts()).toEqual(RESTARTED);
 });
 
 it('does not restart the daemon with a rejected configuration when a failed upgrade is rolled back', () => {
@@ -64,13 +68,40 @@ it('does not restart the daemon with a rejected configuration when a failed upgr
   expect(machine.takeStarts()).toEqual([]);
 });
 
-it('starts the enabled monitor again on a reinstall', () => {
-  const link = 'etc/systemd/system/multi-user.target.wants/dmiod-monitor.service';
-  symlinkSync('/usr/lib/systemd/system/dmiod-monitor.service', machine.path(link));
-  expect(machine.takeStarts()).not.toContain('dmiod-monitor.service');
+it('enables and starts the monitor, also on a reinstall', () => {
+  expect(machine.takeStarts()).toContain(MONITOR);
   machine.dpkg('--remove', 'dmiod');
   machine.install('1');
-  expect(machine.takeStarts()).toContain('dmiod-monitor.service');
+  expect(machine.takeStarts()).toContain(MONITOR);
+});
+
+it('enables the monitor on an upgrade from 1.0.0-rc.3, but not after the administrator has disabled it', () => {
+  const disableMonitor = (): void => {
+    machine.systemctl('stop', MONITOR);
+    rmSync(machine.path(MONITOR_LINK));
+    machine.takeStarts();
+  };
+  // That release has not created the link, and has not listed it among those of dmiod.service.
+  disableMonitor();
+  const helperDir = 'var/lib/systemd/deb-systemd-helper-enabled';
+  rmSync(machine.path(`${helperDir}/multi-user.target.wants/${MONITOR}`));
+  const list = `${helperDir}/dmiod.service.dsh-also`;
+  machine.write(list, readFileSync(machine.path(list), 'utf8').replace(/.*monitor.*\n/, ''));
+  machine.install('2');
+  expect(machine.takeStarts()).toEqual(RESTARTED);
+  disableMonitor();
+  machine.install('3');
+  expect(machine.takeStarts()).toEqual(['dmiod.service']);
+});
+
+it('keeps the old monitor running until its destinations have been converted', () => {
+  machine.write('etc/dmiod/monitor', 'options=');
+  machine.takeStarts();
+  expect(() => machine.install('2')).toThrow('alerts would lose a destination');
+  expect(machine.takeStarts()).toEqual([]);
+  machine.write('etc/dmiod/monitor', '');
+  machine.dpkg('--configure', 'dmiod');
+  expect(machine.takeStarts()).toEqual(RESTARTED);
 });
 
 it('refuses a removal, and detaches nothing, while a device is mounted or has NBD clients', () => {

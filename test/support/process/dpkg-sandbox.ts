@@ -13,6 +13,7 @@ const SCRIPTS = ['preinst', 'postinst', 'prerm', 'postrm'];
 
 const WANTS_LINKS = [
   'multi-user.target.wants/dmiod.service',
+  'multi-user.target.wants/dmiod-monitor.service',
   'sockets.target.wants/dmiod.socket',
 ].map((link) => `etc/systemd/system/${link}`);
 
@@ -20,11 +21,12 @@ const DAEMON_PID = 7;
 
 /**
  * The package's programs. dmio prints the file `COMMAND.json`, and logs every other command. The
- * daemon's configuration check fails if the file is not empty.
+ * daemon's configuration check, and the conversion of the monitor's old file, fail if the file is not empty.
  */
 const FAKE_PROGRAMS = {
   dmio: `#!/bin/sh
 if [ "$1" = --json ]; then cat "$DPKG_ROOT/$2.json"; else echo "$*" >> "$DPKG_ROOT/dmio.log"; fi
+[ "$1" != monitor ] || [ ! -s "$DPKG_ROOT/etc/dmiod/monitor" ]
 `,
   dmiod: '#!/bin/sh\n[ "$1 $2" = "--check-config --config" ] && [ ! -s "$DPKG_ROOT$3" ]\n',
 };

@@ -192,8 +192,7 @@ const SCENARIOS: Readonly<Record<string, Scenario>> = {
         refused 10 dmio status alone --check
         dmio status -v alone | tr -s ' \\n' ' ' | grep -o "$A is in use (mounted on /mnt)"
         umount /mnt; dmio wait alone --in-sync
-        systemctl -q enable --now dmiod-monitor
-        until [ -s /var/lib/dmiod-monitor/devices ]; do sleep 0.2; done`,
+        until grep -s alone /var/lib/dmiod-monitor/devices; do sleep 0.2; done`,
     },
     whileOff: `debugfs -w -R 'mkdir stray' $A`,
     afterReboot: {

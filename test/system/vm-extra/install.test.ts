@@ -22,6 +22,7 @@ describeSteps('an installation from source', () => new Guest('install'), {
             [ -s /usr/local/$path ]
           done
           fails systemctl is-active dmiod
+          systemctl is-enabled dmiod-monitor; systemctl is-active dmiod-monitor
           systemctl enable --now dmiod
           [ /proc/$(systemctl show -P MainPID dmiod)/exe -ef /opt/tools/node ]
           grep /usr/local/bin/dmiod /etc/systemd/system/dmiod.service`,

@@ -94,8 +94,6 @@ it('mounts a filesystem from fstab at boot, and leaves it and its mirror clean a
     systemctl stop dmiod-attach@data
     [ ! -e /sys/block/nbd100/pid ]
     refused 15 dmio status --check
-    systemctl disable --now dmiod-monitor; dmio doctor | grep -E '^warn +monitor'
-    systemctl enable --now dmiod-monitor; dmio doctor | grep -E '^ok +monitor'
     until grep 'but is not attached' <(journalctl -u dmiod-monitor -o cat); do sleep 0.2; done
     echo THE PRINTED COMMAND FAILS IF THE ATTACH DOES
     client=$(type -P nbd-client); mv $client /root/

@@ -1,5 +1,5 @@
 // Tests scripts/install-system.js, and safety-relevant statements in the installed documentation.
-import { existsSync, readdirSync, readFileSync, statSync } from 'node:fs';
+import { existsSync, mkdirSync, readdirSync, readFileSync, statSync, writeFileSync } from 'node:fs';
 import { dirname, join } from 'node:path';
 
 import { ROOT } from '../../support/root.ts';
@@ -61,7 +61,10 @@ it('installs working links and the npm packages that are loaded on demand, and u
   const root = join(dir, 'round-trip');
   const runScript = (...args: readonly string[]): unknown =>
     runSync(join(ROOT, 'scripts'), 'env', `DESTDIR=${root}`, process.execPath, ...args);
+  mkdirSync(join(root, 'etc/dmiod'), { recursive: true });
+  writeFileSync(join(root, 'etc/dmiod/monitor'), 'OPTIONS="--mail me"\n');
   expect(runScript('install-system.js')).toMatchObject({ code: 0, stderr: '' });
+  expect(readFileSync(join(root, 'etc/dmiod/dmiod.toml'), 'utf8')).toContain('mail = ["me"]');
   expect(listBrokenLinks(join(root, 'usr/local/share/doc/dmiod'))).toEqual([]);
   const load = 'require("koffi").load("libc.so.6"); require("pino-pretty")()';
   const lib = join(root, 'usr/local/lib/dmiod');
