@@ -122,6 +122,7 @@ export const legPathConfig = {
     'daemon/host/{log/sink,os/final-kill,os/mount-holders,os/reserve-fds,os/snapshot-mounts,os/state-reader}.ts',
     'daemon/{nbd/server/unix-socket,service/accepted-config}.ts',
     'cli/{commands/persistent,local/tools/lvm-check,monitor/state}.ts',
+    'cli/local/monitor/{old-file,report}.ts',
     'kubernetes/{runtime,agent/agent,agent/disk,agent/host,agent/service,csi/server}.ts',
     // Overlays in a private directory, and backups, which have their own checks.
     'cli/local/{mount/*,transfer/directory-handle}.ts',

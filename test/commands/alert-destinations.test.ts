@@ -50,6 +50,7 @@ describe('[alerts]', () => {
     `webhook-file = "${WEBHOOK}"`,
     'webhook-file = "missing"',
     'run = "/bin/echo hello"',
+    'run = "/usr/bin"',
   ])('reports %s with its line and without the secret, and mails root', async (line) => {
     writeFileSync('dmiod.toml', `[alerts]\n${line}\n`);
     expect(() => loadConfig('dmiod.toml', false, 'valid')).toThrow('dmiod.toml:2: key "alerts.');
@@ -58,6 +59,11 @@ describe('[alerts]', () => {
       errors: [expect.not.stringContaining('SECRET')],
     });
     await expectRefused(1, /./, 'monitor --test --config dmiod.toml');
+  });
+
+  it('mails root in spite of mail = [] if a mistake has cost the only destination', () => {
+    writeFileSync('dmiod.toml', '[alerts]\nmail = []\nrun = "missing"');
+    expect(load().mail).toEqual(['root']);
   });
 
   it('stays in use when another part of the file is invalid', () => {

@@ -97,7 +97,7 @@ describe('dmio serve', () => {
       createSparseFile(sandbox.path('a.img'), 2 ** 20);
       const serve = await startServe(sandbox.dir, '--linear', 'a.img', '--port', '0');
       const uri = /at (nbd:\S+)\n/.exec(serve.stdout)?.[1] ?? '';
-      const { stderr } = runSync('/', 'setpriv', `--reuid=${OTHER_UID}`, 'nbdinfo', uri);
+      const { stderr } = runSync('/', 'setpriv', `--reuid=${OTHER_UID}`, 'nbdinfo', '--size', uri);
       expect(stderr).toMatch(/policy/);
       expect(await serve.stop()).toBe(0);
     });

@@ -68,11 +68,13 @@ it('delivers every alert to a working webhook while another webhook and a progra
 it('keeps running with an invalid config file, and sends an alert about it', async () => {
   const broken = createTempDir();
   writeFileSync(join(broken, 'handler'), '#!/bin/sh\necho "handled $1" >&2\n', { mode: 0o755 });
-  const config = 'engine = "diesel"\n[alerts]\nmail = "nobody"\nrun = "handler"\n';
+  const config = 'engine = "diesel"\n[alerts]\nmail = []\nrun = "handler"\n';
   writeFileSync(join(broken, 'dmiod.toml'), config);
   const args = [...STATUS_SOCKET, 'monitor', '--config', 'dmiod.toml'];
   const monitor = startProgram(broken, DMIO, ...args);
   await monitor.waitUntil(() => monitor.stderr.includes('handled bad-config'));
   await monitor.waitUntil(() => monitor.stderr.includes('Waiting for the daemon'));
+  await monitor.waitUntil(() => monitor.stdout.endsWith('\n'));
+  expect(monitor.stdout).toContain('dmiod.toml:1: key "engine"');
   await monitor.stop();
 });

@@ -84,8 +84,9 @@ export function loadAlertConfig(file: string): AlertConfig {
   ];
   errors.push(...merge('run').flatMap((path) => validateProgram(path) ?? []));
   const hasMailKey = section.mail !== undefined || old?.section.mail !== undefined;
-  // After a mistake, root may be the only destination that is left.
-  const mailsRoot = !hasMailKey || (errors.length > 0 && merge('mail').length === 0);
+  const programs = merge('run').filter((path) => validateProgram(path) === undefined);
+  const hasDestination = [...merge('mail'), ...webhooks, ...programs].length > 0;
+  const mailsRoot = !hasMailKey || (errors.length > 0 && !hasDestination);
   return { mail: mailsRoot ? ['root'] : merge('mail'), webhooks, run: merge('run'), errors };
 }
 

@@ -28,8 +28,12 @@ import { syncDir } from '../../../daemon/state/atomic-file.ts';
 
 export const CONVERT_COMMAND = 'dmio monitor --convert';
 
-const ASSIGNMENT =
-  /^[ \t]*(?:export[ \t]+)?OPTIONS[ \t]*=[ \t]*(?:"([^"\\]*)"|'([^'\\]*)'|([^"'\\\n][^\\\n]*?)?)(?:[ \t]+#.*|[ \t]*)$/gm;
+/** A value in double quotes, in single quotes, or without quotes. */
+const VALUE = String.raw`"([^"\\]*)"|'([^'\\]*)'|([^"'\\\s][^\\\n]*?)?`;
+const ASSIGNMENT = new RegExp(
+  String.raw`^[ \t]*(?:export[ \t]+)?OPTIONS[ \t]*=[ \t]*(?:${VALUE})(?:[ \t]+#.*|[ \t]*)$`,
+  'gm',
+);
 const WORD = /(?:[^\s"']|"[^"]*"|'[^']*')+/g;
 const STRINGS = { type: 'string', multiple: true } as const;
 const OPTIONS = { mail: STRINGS, webhook: STRINGS, 'webhook-file': STRINGS, run: STRINGS };

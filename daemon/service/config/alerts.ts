@@ -61,7 +61,7 @@ export function validateAlertFiles(
 
 /** Returns an error message unless the absolute `path` is a program. */
 export function validateProgram(path: string): string | undefined {
-  if (findProgram(path, '/') === path) return undefined;
+  if (findProgram(path, '/') === path && statSync(path).isFile()) return undefined;
   return `${path} is not an executable file. Give the path of a program, without arguments`;
 }
 
