@@ -31,18 +31,20 @@ export interface MonitorFacts {
 /** Checks the monitor of this host, which sends its mail through the program `sendmail`. */
 export async function checkMonitor(sendmail: string): Promise<HostCheck> {
   const hasSystemd = existsSync('/run/systemd/system');
-  const ask = (question: string): boolean =>
-    hasSystemd && runProgramSync('systemctl', ['--quiet', question, UNIT]).code === 0;
+  const ask = (question: string): string =>
+    hasSystemd ? runProgramSync('systemctl', [question, UNIT]).stdout.trim() : '';
+  // The unit is "activating" between an exit and the restart.
+  const isActive = (): boolean => ['active', 'activating'].includes(ask('is-active'));
   const deadlineMs = performance.now() + START_TIMEOUT_MS;
   let report = readReport(RUNTIME_DIR);
-  while (report === undefined && ask('is-active') && performance.now() < deadlineMs) {
+  while (report === undefined && isActive() && performance.now() < deadlineMs) {
     await sleep(POLL_MS);
     report = readReport(RUNTIME_DIR);
   }
-  const isRunning = report !== undefined || ask('is-active');
+  const isRunning = report !== undefined || isActive();
   return classifyMonitor({
     service: isRunning ? 'running' : hasSystemd ? 'stopped' : 'no-systemd',
-    isEnabled: ask('is-enabled'),
+    isEnabled: ask('is-enabled') === 'enabled',
     report,
     config: process.geteuid?.() === 0 ? loadAlertConfig(DEFAULT_CONFIG_FILE) : undefined,
     hasOldFile: existsSync(getOldFile(DEFAULT_CONFIG_FILE)),
