@@ -63,8 +63,8 @@ export interface NbdServerOptions {
   /** Limits that are omitted take their values from `DEFAULT_SERVER_LIMITS`. */
   readonly limits?: Partial<ServerLimits>;
   /**
-   * The access rules and the TLS mode. By default, TLS is off and every client may read and write
-   * every export.
+   * The access rules and the TLS mode. By default, TLS is off, and only the clients on Unix
+   * sockets have access.
    */
   readonly policy?: AccessPolicy;
   /** Required if the policy enables TLS. */
@@ -260,6 +260,7 @@ export class NbdServer {
         return rules().tls;
       },
       getAccess: (exported) => rules().getAccess(exported),
+      explainDenial: (exported) => rules().explainDenial?.(exported),
       onDenied,
       authorizeWriter: ({ name }, writer, mayWrite) =>
         forwarding.refuseWriter(name, writer) ??
