@@ -49,6 +49,17 @@ it('fails writes instead of dropping a labeled or a mounted snapshot, and prints
   expect((await status()).conditions).toEqual([]);
 });
 
+it('does not overwrite a leg on which a snapshot was held during a split brain', async () => {
+  await ok('remove data');
+  await ok('assemble b.img --degraded');
+  await ok('snapshot create data@mon');
+  await ok('snapshot hold data@mon');
+  await ok('remove data');
+  await ok('assemble a.img --degraded');
+  await write(8, 0, 1);
+  await expectRefused(5, HELD, 'leg re-add data b.img --force');
+});
+
 describe('a hold', () => {
   beforeEach(async () => {
     await ok('snapshot create data@mon');
@@ -81,7 +92,7 @@ describe('a hold', () => {
 
   it('does not keep a former leg of the running mirror from being erased', async () => {
     await ok('remove data');
-    await ok('assemble a.img');
+    await ok('assemble a.img --degraded');
     await ok('leg remove data 1');
     expect(await ok('zero-superblock b.img')).toContain('erased');
   });

@@ -43,6 +43,7 @@ import { RemoteLeg } from '../../nbd/remote/leg.ts';
 import type { DetachedRemoteState, LegInfo } from '../../engine/running-device/rpc-legs.ts';
 import { requireMirrorStatus, type LegContext } from './context.ts';
 import { type DetachedLeg, LegDetacher } from './detached-legs.ts';
+import { checkNoOwnHolds } from './diverged-holds.ts';
 import { extendReturningLeg } from './missed-growth.ts';
 import type { ExternalWriteDetector } from './write-detector.ts';
 import { isDiskGone } from '../../host/files/block-device-info.ts';
@@ -196,6 +197,7 @@ export class LegHotAdder {
     const { spec } = await requireMirrorStatus(this.context);
     const validated = this.chooseLayout(request, accepted, spec);
     const { leg, metadata, oldMetadata } = validated;
+    if (initiator === 'force') await checkNoOwnHolds(this.context, path);
     // Extend a new or replaced file to hold the metadata, because the file may be exactly as large
     // as the data.
     if (metadata.kind === 'none') await extendForMetadata(currentLegs, path, spec, false);

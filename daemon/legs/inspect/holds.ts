@@ -45,7 +45,10 @@ export async function checkLegHasNoHolds(
     .map(({ name }) => name);
   if (held.length === 0) return;
   const stop = mirror === undefined ? [] : [`dmio remove ${shellQuote(mirrorName)}`];
-  throw heldError(action, mirrorName, held, [...stop, `dmio assemble ${shellQuote(path)}`]);
+  const legs = superblock.legs
+    .filter(({ state }) => state === 'in-sync')
+    .map(({ uuid, name }) => shellQuote(uuid === superblock.legUuid ? path : name));
+  throw heldError(action, mirrorName, held, [...stop, `dmio assemble ${legs.join(' ')}`]);
 }
 
 /** Returns the held snapshots on a leg. A leg that is not in sync has no usable snapshots. */
