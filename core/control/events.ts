@@ -17,7 +17,7 @@ import type { LegReason, ProtocolError } from '../base/reasons.ts';
 import { shellQuote } from './shell-quote.ts';
 import { describeMounts, type SnapshotEventData } from './snapshots.ts';
 import type { DeviceReason, ErrorInfo, LegState } from './status.ts';
-import type { TransferEventData } from './transfers.ts';
+import type { OrphanJobEventData, TransferEventData } from './transfers.ts';
 
 type DaemonEventData =
   | {
@@ -67,7 +67,8 @@ type DaemonEventData =
       readonly stateAtStart: LegState;
     };
 
-export type EventData = MirrorEventData | DaemonEventData | SnapshotEventData | TransferEventData;
+export type EventData =
+  MirrorEventData | DaemonEventData | SnapshotEventData | TransferEventData | OrphanJobEventData;
 
 interface EventType<Event> {
   /** For `journalctl MESSAGE_ID=...`. */
@@ -281,6 +282,13 @@ export const EVENT_TYPES: {
     'warn',
     'alert',
     ({ transfer, error }) => `the ${transfer} failed: ${error}`,
+  ),
+  'job-without-device': define(
+    0xc7,
+    'warn',
+    'alert',
+    ({ job }, device) =>
+      `a scheduled ${job} has failed, because this host has no device named ${device}. Correct or disable that job. To list the devices, run: dmio ls`,
   ),
 };
 

@@ -82,6 +82,13 @@ export interface TransferEventData extends Pick<TransferKey, 'peer'> {
   readonly error: string;
 }
 
+/** A scheduled job has failed, and no device has its name, so no status can show the failure. */
+export interface OrphanJobEventData {
+  readonly kind: 'job-without-device';
+  readonly leg: null;
+  readonly job: (typeof JOB_KINDS)[number];
+}
+
 /** The progress of a running transfer, counted in bytes read from the source. */
 export interface TransferProgressReport {
   readonly doneBytes: number;

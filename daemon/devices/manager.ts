@@ -469,6 +469,10 @@ export class DeviceManager {
     return (await this.notifier.waitUntil(name, check, waitMs, signal)) ?? report();
   }
 
+  listEvents(name: string): EventsReport['events'] {
+    return this.events.listSince(0, name).events;
+  }
+
   /**
    * Waits until the device satisfies `condition`, which by default means being in sync.
    * @throws ControlError with code `no-device`, also if the device is removed during the wait; with

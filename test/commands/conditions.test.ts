@@ -164,6 +164,28 @@ it.each([
   ]);
 });
 
+it('alerts once for each scheduled job whose name no device has', async () => {
+  const alerts = followAlerts({ call: (name, args) => call(path('control.sock'), name, args) });
+  await ok('snapshot create data');
+  const source = `nbd+unix:///data?socket=${path('nbd.sock')}`;
+  const jobs = ['snapshot create dtaa', 'backup dtaa bk', `replicate ${source} dtaa`];
+  for (const job of [...jobs, ...jobs]) await expectRefused(4, 'dtaa', `${job} --if-active`);
+  await expectRefused(4, 'manual', 'backup manual bk');
+  await ok('report-failure snapshot killed hourly unit signal');
+  const { events } = await call(path('control.sock'), 'events', {});
+  expect(events.filter(({ device }) => device !== 'data')).toMatchObject([
+    { device: 'dtaa', kind: 'job-without-device', details: { job: 'snapshot' } },
+    { device: 'dtaa', kind: 'job-without-device', details: { job: 'backup' } },
+    { device: 'dtaa', kind: 'job-without-device', details: { job: 'replication' } },
+    { device: 'killed', kind: 'job-without-device' },
+  ]);
+  const next = alerts.next();
+  await dmio('backup other bk --if-active');
+  expect((await next).value).toContainEqual(
+    expect.objectContaining({ kind: 'job-without-device', health: 'ATTENTION' }),
+  );
+});
+
 it('advises the unit of a job, whose checks a bare command would bypass', async () => {
   writeFileSync('bk', '');
   process.env['DMIO_JOB_UNIT'] = 'dmiod-backup@data.service';

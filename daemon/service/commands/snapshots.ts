@@ -16,6 +16,7 @@ import { prepareToReplaceContent } from '../../devices/snapshots/incoming.ts';
 import type { Handlers } from './handler.ts';
 import { relayCommand } from './relay.ts';
 import { growStore } from '../../devices/resize/auto-grow.ts';
+import { reportOrphanJob } from './orphan-jobs.ts';
 
 export const SNAPSHOT_HANDLERS = {
   'snapshot-create': (args, { manager, device, signal }) =>
@@ -28,6 +29,7 @@ export const SNAPSHOT_HANDLERS = {
     { name, label, error, errorCode, command, isFallback = false },
     { manager },
   ) => {
+    reportOrphanJob(manager, 'snapshot', { name, errorCode, isFallback });
     if (!manager.has(name) || manager.devices.findRunning(name)?.forwarding) return null;
     const { failedSnapshots = [] } = manager.incidents.getHistory(name);
     if (isFallback && failedSnapshots.some((failed) => failed.label === label)) return null;
@@ -91,6 +93,8 @@ export const SNAPSHOT_HANDLERS = {
   'snapshot-diff': ({ from, to, offsetBytes = 0 }, { device }) =>
     device.runner.call('snapshot-diff', { from, to: to ?? null, offsetBytes }),
   'transfer-report': async (report, { manager, signal }) => {
+    if (report.isScheduled === true && report.outcome.code === 'failed')
+      reportOrphanJob(manager, report.kind, { ...report, ...report.outcome });
     checkNotForwarded(
       manager.devices.findRunning(report.name),
       `cannot record a transfer of ${report.name}`,
