@@ -15,6 +15,7 @@ import { CommandContext, parseSocketOption, withExample } from '../client/contex
 import { checkServedHere } from '../client/checkpoints.ts';
 import { formatBackup, formatBackupList } from '../format/transfers.ts';
 import { describeJob, isServedElsewhere, parseJobDevice } from './jobs.ts';
+import { reportNewestBackup } from './newest-backup.ts';
 import { addRetentionOptions, formatDryRun } from './snapshot-options.ts';
 import {
   addTransferOptions,
@@ -200,6 +201,7 @@ function addBackupRemove(parent: Command): void {
     } finally {
       const lines = removed.map((path) => `removed ${path}`);
       if (removed.length > 0) context.print({ removed, warnings }, lines);
+      if (removed[0] !== undefined) await reportNewestBackup(context, dirname(removed[0]), true);
     }
     context.printWarnings(warnings);
   });
@@ -267,7 +269,9 @@ async function runBackup(
   await trackTransfer(context, tracked, async (tracker) => {
     const mountPoint = await checkDestination(context, name, typed);
     const daemon = context.connect();
+    const progress = { hasStarted: false };
     const onStart = async (): Promise<void> => {
+      progress.hasStarted = true;
       await tracker.started();
       if (snapshot === null) warnings.push(...(await syncFilesystems(context, name)));
     };
@@ -285,7 +289,13 @@ async function runBackup(
         onWarning: (warning) => warnings.push(warning),
         onProgress,
       }),
-    ).finally(() => daemon.close());
+    )
+      .catch(async (error: unknown) => {
+        // This run, or a check while the daemon was stopped, may have found the previous image damaged.
+        if (progress.hasStarted) await reportNewestBackup(context, directory);
+        throw error;
+      })
+      .finally(() => daemon.close());
     context.print({ ...report, warnings }, formatBackup({ ...report, warnings }));
     context.printWarnings(warnings);
     await tracker.finished(report, mountPoint);

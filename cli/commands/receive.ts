@@ -51,6 +51,7 @@ import {
   type TransferCliOptions,
 } from './transfer.ts';
 import { describeJob, isServedElsewhere, parseJobDevice } from './jobs.ts';
+import { reportNewestBeside } from './newest-backup.ts';
 
 interface ReceiveOptions extends StoreFlags, TransferCliOptions {
   mirror?: string[];
@@ -213,7 +214,13 @@ async function runRestore(
         `${message}. Check its filesystem, or restore another image`,
       );
     }
-  }).finally(() => daemon.close());
+  })
+    .catch(async (error: unknown) => {
+      if (isControlError(error) && error.code === 'bad-image')
+        await reportNewestBeside(context, path);
+      throw error;
+    })
+    .finally(() => daemon.close());
 }
 
 async function runReplicate(

@@ -14,6 +14,7 @@ import { resolveLegPath, CommandContext, withExample } from '../client/context.t
 import { shouldShowProgress } from '../terminal/progress.ts';
 import { ProgressLine } from '../terminal/screen.ts';
 import { formatProgressBar } from '../format/text.ts';
+import { reportNewestBackup, reportNewestBeside } from './newest-backup.ts';
 import { verifyDirectory, verifyImage } from './verify-image.ts';
 
 /** Maximum number of corrupt ranges to list in the human-readable output. */
@@ -39,7 +40,8 @@ export function addVerify(program: Command): void {
         use "dmio scrub". Only a scrub finds a write that a leg has lost together with its checksum.
 
         This command modifies neither a leg nor an image, and works without the daemon. It marks an image
-        that fails as damaged, so that no backup is based on it, until the image passes again.
+        that fails as damaged, until it passes again. No backup is based on such an image, and the status
+        does not count it.
 
         Exit status: 0 if all written data matches its checksums, 13 if any block does not, 14 if no
         mismatch was found but some written data has no valid checksum.
@@ -57,9 +59,10 @@ export function addVerify(program: Command): void {
     const context = new CommandContext(command);
     const leg = resolveLegPath(legArg);
     if ((await stat(leg).catch(fallBackOn(isSystemError, null)))?.isDirectory() === true)
-      return verifyDirectory(context, leg);
+      return verifyDirectory(context, leg).finally(() => reportNewestBackup(context, leg));
     const images = await import('../local/transfer/image.ts');
-    if (images.isBackupImage(images.resolveImage(leg))) return verifyImage(context, leg);
+    if (images.isBackupImage(images.resolveImage(leg)))
+      return verifyImage(context, leg).finally(() => reportNewestBeside(context, leg));
     const { verifyLeg } = await import('../local/tools/verify.ts');
     const line = shouldShowProgress(context) ? new ProgressLine() : null;
     const report = await verifyLeg(leg, (done, total) => {

@@ -607,6 +607,14 @@ const COMMANDS = {
           dataTimeMs: z.int().nonnegative(),
           mountPoint: z.string().optional(),
         }),
+        /** Describes the directory of a backup after a command has checked or removed images. */
+        z.strictObject({
+          code: z.literal('listed'),
+          /** The content time of the newest usable image, or null if there is none. */
+          dataTimeMs: z.int().nonnegative().nullable(),
+          /** Why a newer image may no longer count. */
+          loss: z.enum(['damaged', 'removed']).nullable(),
+        }),
         z.strictObject({
           code: z.literal('failed'),
           error: z.string(),

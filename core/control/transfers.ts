@@ -58,7 +58,10 @@ export interface TransferKey {
 export interface TransferStatus extends Omit<TransferKey, 'peer'>, JobDetails {
   /** Null for a backup that this host knows only from the device's bookmarks. */
   readonly peer: string | null;
-  /** The time of the snapshot that the last successful run copied, or null if none has succeeded. */
+  /**
+   * The time of the snapshot that the last successful run copied, or of the newest usable backup if that image was
+   * found damaged or was removed. Null if there is no copy.
+   */
   readonly dataTimeMs: number | null;
   /** The time since `dataTimeMs`, or else since the first attempt. For a replica, this is the lag. */
   readonly ageSeconds: number;

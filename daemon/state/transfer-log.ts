@@ -28,6 +28,7 @@ import { DeviceFiles } from './device-files.ts';
 /** Beyond this many transfers of one device, the one that ran least recently is forgotten. */
 const MAX_ENTRIES = 64;
 const INTERRUPTED = 'the run was interrupted';
+const DAMAGED = { error: 'the newest image is damaged', errorCode: 'bad-image' } as const;
 
 export const jobDetailsShape = {
   command: z.string().transform(escapeControlChars).optional(),
@@ -55,6 +56,7 @@ export const entriesSchema = z.array(
   }),
 );
 type Entry = Readonly<z.infer<typeof entriesSchema>[number]>;
+type Listing = Extract<CommandArgs<'transfer-report'>['outcome'], { code: 'listed' }>;
 
 /** The recurring transfers of all devices. */
 export class TransferLog extends DeviceFiles<readonly Entry[]> {
@@ -119,6 +121,15 @@ export class TransferLog extends DeviceFiles<readonly Entry[]> {
       const event = { kind: 'transfer-failed', leg: null, transfer: kind, peer } as const;
       if (error === null) this.onFailure(name, { ...event, error: message });
     };
+    if (outcome.code === 'listed') {
+      const revised = known && applyListing(known, outcome);
+      if (revised === undefined || revised === known) return;
+      if (revised.errorCode === DAMAGED.errorCode) raise(DAMAGED.error);
+      return this.save(
+        name,
+        entries.map((entry) => (entry === known ? revised : entry)),
+      );
+    }
     const isRunning = this.liveRuns.has(known?.runId ?? '');
     if (outcome.code === 'failed' && isRunning && outcome.hasStarted !== true) return;
     if (report.isFallback === true && error !== null) return;
@@ -170,6 +181,18 @@ export class TransferLog extends DeviceFiles<readonly Entry[]> {
   private getError({ runId, error }: Pick<Entry, 'runId' | 'error'>): string | null {
     return runId === undefined || this.liveRuns.has(runId) ? error : INTERRUPTED;
   }
+}
+
+/**
+ * Returns the entry with the time of the newest usable image. Without a loss, the time only advances, because the
+ * directory may be on the older one of two rotating disks.
+ */
+function applyListing(entry: Entry, { dataTimeMs, loss }: Listing): Entry {
+  const gainMs = (dataTimeMs ?? 0) - (entry.dataTimeMs ?? 0);
+  if (gainMs === 0 || (gainMs < 0 && loss === null)) return entry;
+  if (gainMs < 0) return { ...entry, dataTimeMs, ...(loss === 'damaged' && DAMAGED) };
+  const isRepaired = entry.errorCode === DAMAGED.errorCode;
+  return { ...entry, dataTimeMs, ...(isRepaired && { error: null, errorCode: undefined }) };
 }
 
 function createEntry(kind: Entry['kind'], peer: string | null): Entry {

@@ -77,6 +77,23 @@ export async function listBackups(
 }
 
 /**
+ * Returns the content time of the newest image that is complete and not known to be damaged, and whether any image
+ * is damaged. An image without a readable manifest counts as damaged.
+ * @throws ControlError with code `io`
+ */
+export async function findNewestUsable(
+  path: string,
+): Promise<{ readonly timeMs: number | null; readonly hasDamage: boolean }> {
+  const unreadable: string[] = [];
+  const backups = await listBackups(path, (warning) => unreadable.push(warning));
+  const newest = backups.findLast(({ isDamaged, missing }) => !isDamaged && missing.length === 0);
+  return {
+    timeMs: newest?.snapshot.timeMs ?? null,
+    hasDamage: unreadable.length > 0 || backups.some(({ isDamaged }) => isDamaged),
+  };
+}
+
+/**
  * Returns the paths of all images in a directory, including those whose manifest is damaged.
  * @throws ControlError with code `io`
  */

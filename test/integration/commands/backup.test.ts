@@ -13,6 +13,7 @@ import {
   readdirSync,
   readFileSync,
   readlinkSync,
+  renameSync,
   rmSync,
   statSync,
   symlinkSync,
@@ -393,6 +394,42 @@ describe('dmio backup', () => {
       await expectError({ code: 'bad-argument', message: /remote/ }, 'backup create data', ...args);
     expect(readdirSync('.')).toEqual(before);
     await ok('backup create data ./at-12:00');
+  });
+
+  it('counts neither a damaged nor a removed image as the newest copy', async () => {
+    const backUpTo = async (): Promise<BackupReport> =>
+      JSON.parse(await ok('--json backup create data link')) as BackupReport;
+    const getTransfer = async () => (await status()).transfers[0];
+    mkdirSync('bk');
+    symlinkSync('bk', 'link');
+    const [first, second] = [await backUpTo(), await backUpTo()];
+    overwrite(second.image, 0, 'x');
+    await dmio('verify bk');
+    await restart();
+    expect(await getTransfer()).toMatchObject({
+      dataTimeMs: first.snapshot.timeMs,
+      errorCode: 'bad-image',
+    });
+    expect((await status()).conditions).toMatchObject([{ code: 'job-failed' }]);
+    overwrite(second.image, 0, '\x01');
+    await ok('verify', second.image);
+    expect(await getTransfer()).toMatchObject({ dataTimeMs: second.snapshot.timeMs, error: null });
+    await ok('backup remove', second.image);
+    expect(await getTransfer()).toMatchObject({ dataTimeMs: first.snapshot.timeMs, error: null });
+    overwrite(first.image, 0, 'x');
+    await dmio('restore', first.image, 'data');
+    expect(await getTransfer()).toMatchObject({ dataTimeMs: null, errorCode: 'bad-image' });
+  });
+
+  it('keeps the time of the newest copy when the older of two rotating disks is verified', async () => {
+    await ok('backup create data bk');
+    renameSync('bk', 'older');
+    await ok('backup create data bk');
+    const { transfers } = await status();
+    rmSync('bk', { recursive: true });
+    renameSync('older', 'bk');
+    await ok('verify bk');
+    expect((await status()).transfers).toMatchObject([{ dataTimeMs: transfers[0]?.dataTimeMs }]);
   });
 
   it('refuses bad input before it changes anything', async () => {
