@@ -49,7 +49,7 @@ interface CreateOptions extends LayoutFlags, StoreFlags {
 
 const ON_HELP = reflow(`
   create a mirror with a leg on each of these peers, and make it available on all of them; HOST/DEVICE
-  uses a disk that the host exports with --linear instead of a new file. Implies --exclusive and
+  uses a disk that the host exports with --linear instead of a new file. Implies
   --on-peer-loss wait-for-fence
 `);
 
@@ -65,7 +65,7 @@ const COMMON_OPTIONS = {
   '--linear': 'export a single leg without mirroring',
   '--size': 'device size, such as 20G; creates missing leg files',
   '--snapshot-space': 'space for snapshots, such as 10G or 20%',
-  '--exclusive': 'admit one writer at a time, for virtual machines',
+  '--no-exclusive': 'admit several writers, for a cluster filesystem',
   '--force': 'overwrite legs that contain data',
 };
 

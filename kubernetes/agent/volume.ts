@@ -397,7 +397,8 @@ export class LocalVolume implements protocol.Ports {
     const { api, daemon } = this.context;
     const { spec, status } = volume;
     const legs = rules.chooseStartLegs(volume, api.getNodes()).map((l) => this.toLegUri(volume, l));
-    const options = { onPeerLoss, verifyReads: spec.verifyReads };
+    // The access mode of the claim decides who may write, and only the agent can reach the daemon's socket.
+    const options = { onPeerLoss, verifyReads: spec.verifyReads, exclusive: false };
     const common = { name: this.name, epoch: status.epoch, options };
     const store = { ...toStoreArgs(volume), chunkSizeBytes: CHUNK_BYTES };
     const args = { ...common, ...store, mirror: legs, sizeBytes: spec.sizeBytes };
