@@ -58,7 +58,10 @@ export interface TransferKey {
 export interface TransferStatus extends Omit<TransferKey, 'peer'>, JobDetails {
   /** Null for a backup that this host knows only from the device's bookmarks. */
   readonly peer: string | null;
-  /** The time of the snapshot that the last successful run copied, or null if none has succeeded. */
+  /**
+   * The time of the snapshot that the last successful run copied, or of the newest usable backup if that image was
+   * found damaged or was removed. Null if there is no copy.
+   */
   readonly dataTimeMs: number | null;
   /** The time since `dataTimeMs`, or else since the first attempt. For a replica, this is the lag. */
   readonly ageSeconds: number;
@@ -80,6 +83,13 @@ export interface TransferEventData extends Pick<TransferKey, 'peer'> {
   readonly leg: null;
   readonly transfer: TransferKey['kind'];
   readonly error: string;
+}
+
+/** A scheduled job has failed, and no device has its name, so no status can show the failure. */
+export interface OrphanJobEventData {
+  readonly kind: 'job-without-device';
+  readonly leg: null;
+  readonly job: (typeof JOB_KINDS)[number];
 }
 
 /** The progress of a running transfer, counted in bytes read from the source. */
