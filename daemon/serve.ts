@@ -8,6 +8,7 @@ import { tmpdir } from 'node:os';
 import { dirname, join, resolve } from 'node:path';
 import { isSystemError, isOperationalError } from '../core/base/expected-errors.ts';
 import { ControlError } from '../core/control/error.ts';
+import { listAccessWarnings } from './service/config/access-warnings.ts';
 import { loadConfig, NO_CONFIG } from './service/config/load.ts';
 import { openLog, type DaemonLog } from './host/log/log.ts';
 import type { ListenAddress } from './nbd/server/address.ts';
@@ -46,6 +47,8 @@ export async function serve(device: ServedDevice, options: ServeOptions): Promis
     options.config === undefined ? NO_CONFIG : loadConfig(options.config, false, 'usable');
   const command = await chooseCommand(device);
   const log = openLog(config['log-level'] ?? 'warn');
+  for (const warning of listAccessWarnings(config, [], (name) => name === device.name))
+    log.warn({}, warning);
   const signals = new SignalHandlers();
   exitOnUncaughtException(log);
   // Zeroing the legs of a new mirror can take hours, so a signal must interrupt the command.

@@ -2,6 +2,8 @@
 // streams, terminals and signals. test/commands covers what the individual commands do.
 //
 // `dmio serve` serves a single device without a separate daemon.
+import { writeFileSync } from 'node:fs';
+
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { needs, OTHER_UID } from '../support/capabilities.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
@@ -87,6 +89,16 @@ describe('dmio serve', () => {
     const uri = /at (nbd:\S+)\n/.exec(serve.stdout)?.[1] ?? '';
     expect(uri).toMatch(/^nbd:\/\/127\.0\.0\.1:\d+\/data$/);
     expect(runSync(sandbox.dir, 'nbdinfo', uri).stdout).toContain('is_read_only: true');
+    expect(await serve.stop()).toBe(0);
+  });
+
+  it('warns of rules for a device that it does not serve', async () => {
+    createSparseFile(sandbox.path('a.img'), 2 ** 20);
+    writeFileSync(sandbox.path('rules.toml'), '[device.dta]\nallow = []\n');
+    const args = ['--linear', 'a.img', '--port', '0', '--config', 'rules.toml'];
+    const serve = startProgram(sandbox.dir, DMIO, 'serve', ...args);
+    await serve.waitUntil(() => serve.stdout.includes('serving'));
+    await serve.waitUntil(() => serve.stderr.includes('[device.dta] has no effect'));
     expect(await serve.stop()).toBe(0);
   });
 
