@@ -220,7 +220,7 @@ const WINDOW_MUTANTS: readonly Mutant[] = [
       return hasFreed;
     });
   }),
-  windowMutant('drop a snapshot instead of the unused copies', 2, () =>
+  windowMutant('drop a snapshot instead of the unused copies', 36, () =>
     patchMethod(UnusedCopies.prototype, 'free', () => false),
   ),
   windowMutant('free a suspect without comparing it', 1, () => {
@@ -264,7 +264,7 @@ const ERA_MAP_MUTANTS: readonly Mutant[] = [
 
 /** The rules for concurrent requests, I/O errors, damage, growth and transfers. */
 const OTHER_MUTANTS: readonly Mutant[] = [
-  mutant('change the era while writes are in flight', 2, () => {
+  mutant('change the era while writes are in flight', 4, () => {
     const isCreating = watchTask(SnapshotLayer.prototype, 'beginEra');
     patchMethod(SnapshotLayer.prototype, 'drainWrites', (_, call) =>
       isCreating() ? skip() : call(),
@@ -416,7 +416,7 @@ const DAMAGE_MUTANTS: readonly Mutant[] = [
       (_, call, [chunk]) => call(chunk, Infinity),
     ),
   ),
-  damageMutant('rewrite a bad exception sector before its effect is recorded', 306, () =>
+  damageMutant('rewrite a bad exception sector before its effect is recorded', 532, () =>
     patchMethod<Store>(Store.prototype, 'repair', ({ tables }, call) => {
       tables.lostExceptionBlocks.clear();
       return call();
@@ -439,7 +439,7 @@ const HOLD_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  holdMutant('drop the oldest snapshot even if it is manual or held', 2, () =>
+  holdMutant('drop the oldest snapshot even if it is manual or held', 6, () =>
     patchMethod<Store, [Checkpoint[], string]>(
       Store.prototype,
       'dropSnapshots',
