@@ -441,7 +441,7 @@ describe('a plain disk', () => {
     await ok('remove data');
     truncateSync('a', 12 * MIB);
     runProgram('losetup', '--set-capacity', a);
-    await ok(`assemble ${a}`);
+    await ok(`assemble ${a} --degraded`);
     expect((await status()).legs[0]).toMatchObject({ state: 'in-sync', label: 'absent' });
   });
 

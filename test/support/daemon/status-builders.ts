@@ -52,7 +52,7 @@ export function makeDeviceStatus(overrides: Partial<DeviceStatus> = {}): DeviceS
     metadata: 'internal',
     state: 'in-sync',
     onPeerLoss: 'continue',
-    options: withDefaults({}),
+    options: withDefaults({ exclusive: true }),
     waitsFor: [],
     uri: null,
     connections: 0,

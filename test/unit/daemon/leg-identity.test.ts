@@ -68,7 +68,7 @@ it('does not open a path that only a superblock names until the operator confirm
     await host.restart('data');
   }
   expect(readFileSync(legs[1]).equals(FOREIGN_BYTES)).toBe(true);
-  await host.manager.devices.getRunning('data').legManager.reAdd(legs[1], 'operator');
+  await host.manager.devices.getRunning('data').legManager.reAdd(legs[1], 'force');
   await host.waitForSync('data');
   await host.restart('data');
   expect((await host.getStatus('data')).state).toBe('in-sync');
