@@ -660,7 +660,8 @@ export class LocalVolume implements protocol.Ports {
     );
     if (shortage === undefined) return;
     await this.removeSnapshots((checkpoint) => {
-      if (!rules.isOtherSnapshot(checkpoint) || checkpoint.droppableAs === undefined) return false;
+      if (!rules.isOtherSnapshot(volume, checkpoint) || checkpoint.droppableAs === undefined)
+        return false;
       log.warn({ volume: this.name }, `removing snapshot ${checkpoint.name}, because ${shortage}`);
       return true;
     });
@@ -672,8 +673,9 @@ export class LocalVolume implements protocol.Ports {
     const { name } = this;
     const { snapshots: wanted } = volume.spec;
     await this.removeSnapshots(
-      ({ name: snapshot, label }) =>
-        label === REPLICA_LABEL || (label === null && !wanted.includes(snapshot)),
+      (one) =>
+        one.label === REPLICA_LABEL ||
+        (rules.isOwnCheckpoint(volume, one) && !wanted.includes(one.name)),
     );
     await this.removeUnadmittedSnapshots(view);
     const existing = await this.listCheckpoints();
@@ -681,10 +683,10 @@ export class LocalVolume implements protocol.Ports {
     for (const snapshot of wanted.filter((item) => !Object.hasOwn(known, item))) {
       const mount = findDeviceMount(attacher.find(mirror));
       if (mount !== undefined) await run('sync', '--file-system', mount.mountPoint);
-      await daemon.call('snapshot-create', { name, snapshot });
+      await daemon.call('snapshot-create', { name, snapshot, label: rules.DRIVER_LABEL });
     }
     const created = await this.listCheckpoints();
-    const hasOtherSnapshots = created.some(rules.isOtherSnapshot);
+    const hasOtherSnapshots = created.some((one) => rules.isOtherSnapshot(volume, one));
     // Only a marker that has outlived the snapshot proves that the snapshot has no data of a pod.
     await protocol.updateAsPrimary(this, mirror.epoch, (v) =>
       ifChanged(v.status, {

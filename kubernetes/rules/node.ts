@@ -320,9 +320,22 @@ export function needsSnapshotUpdate({ spec, status }: Volume, mirror: DeviceStat
   );
 }
 
-/** Returns true for a snapshot of an administrator's `dmio backup` or schedule, and for a held one. */
-export function isOtherSnapshot({ kind, label, isHeld }: CheckpointInfo): boolean {
-  return isHeld || (kind === 'snapshot' && label !== null && label !== REPLICA_LABEL);
+/** The label of the snapshots that the driver takes. */
+export const DRIVER_LABEL = 'dmiod-csi';
+
+/** Returns true if the driver has made the checkpoint. One that has no label is known by its name. */
+export function isOwnCheckpoint(
+  { spec, status }: Volume,
+  { name, label }: CheckpointInfo,
+): boolean {
+  if (label !== null) return label === DRIVER_LABEL || label === REPLICA_LABEL;
+  return spec.snapshots.includes(name) || Object.hasOwn(status.snapshots, name);
+}
+
+/** Returns true for a snapshot that an administrator has taken, scheduled or held. */
+export function isOtherSnapshot(volume: Volume, checkpoint: CheckpointInfo): boolean {
+  const { kind, isHeld } = checkpoint;
+  return isHeld || (kind === 'snapshot' && !isOwnCheckpoint(volume, checkpoint));
 }
 
 /**

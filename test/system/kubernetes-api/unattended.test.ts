@@ -158,7 +158,7 @@ describe('an unattended volume', () => {
     await cluster.call('DeleteSnapshot', { snapshotId: 'one@first' });
     await cluster.waitForVolume('one', (v) => v.status.storeBytes === 17 * MIB);
     expect(countAllocatedMib()).toBeLessThan(40);
-    await node.daemon.call('snapshot-create', { name: 'one', label: 'manual' });
+    await node.daemon.call('snapshot-create', { name: 'one', snapshot: 'manual' });
     await cluster.waitForVolume('one', (v) => v.status.hasOtherSnapshots === true);
     expect(await countSnapshots()).toBe(1);
 
