@@ -7,6 +7,7 @@ import { availableParallelism } from 'node:os';
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, parseCountOption, withExample } from '../client/context.ts';
+import { recordMount } from '../client/mounted-snapshots.ts';
 import { checkCanPersist, checkSpaceForSettings, enableAtBoot } from './persistent.ts';
 
 /**
@@ -82,6 +83,7 @@ export function addAttach(program: Command): void {
       timeoutSeconds: options.timeout,
       deadSeconds: options.deadTimeout,
     });
+    await recordMount(context, name);
     if (options.persistent === true) enableAtBoot(name, device ?? '', formatOptions(options));
     context.print(report, [report.device]);
     if (report.warning !== null) context.printWarnings([report.warning]);

@@ -11,6 +11,7 @@ import type { DetachReport } from '../../core/control/status.ts';
 import { splitSnapshotName } from '../../core/control/name.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, parseCountOption, withExample } from '../client/context.ts';
+import { listAttachedSnapshots, recordUnmounts } from '../client/mounted-snapshots.ts';
 import { checkCanPersist, disableAtBoot, isEnabledAtBoot } from './persistent.ts';
 import { unmountSnapshotsOn } from './snapshot-mount.ts';
 import { tryReadDir, tryReadFile } from '../../daemon/host/os/try-read.ts';
@@ -131,6 +132,8 @@ async function detachAll(
   targets: readonly string[],
   options: DetachOptions,
 ): Promise<readonly string[]> {
+  // A snapshot that is in use at shutdown stays protected.
+  const snapshots = options.shutdown === true ? [] : await listAttachedSnapshots(context);
   const reports = targets.map((target) =>
     options.unmount === true
       ? unmountAndDetach(context, target, options)
@@ -138,6 +141,7 @@ async function detachAll(
   );
   // Let every target finish before an error ends the process.
   await Promise.allSettled(reports);
+  await recordUnmounts(context, snapshots);
   return (await Promise.all(reports)).flatMap((report) => report.detached);
 }
 

@@ -1,9 +1,8 @@
 // `dmio snapshot mount` and `unmount`. cli/local/mount does the work, and needs no daemon for an image.
 
 import type { Command } from 'commander';
-import { ignore } from '../../core/base/expected-errors.ts';
 import { formatBytes } from '../../core/base/units.ts';
-import { ControlError, getErrorMessage, isControlError } from '../../core/control/error.ts';
+import { ControlError, getErrorMessage } from '../../core/control/error.ts';
 import { splitSnapshotName } from '../../core/control/name.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
@@ -11,6 +10,7 @@ import { snapshotError } from '../../core/control/snapshots.ts';
 import { BACKUP_LABEL } from '../../core/control/transfers.ts';
 import { checkServedHere, findCheckpoint, type Target } from '../client/checkpoints.ts';
 import { CommandContext, withExample } from '../client/context.ts';
+import { recordMount, recordUnmounts } from '../client/mounted-snapshots.ts';
 
 /** The import is dynamic to keep the other commands fast to start. */
 const loadMounts = () => import('../local/mount/mount.ts');
@@ -48,7 +48,7 @@ export function addSnapshotMount(parent: Command): void {
     // signal lets the command finish or clean up.
     for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP']) process.once(signal, () => undefined);
     const exportNames = typeof copy === 'string' ? [] : [copy.exportName];
-    for (const exportName of exportNames) await recordMount(context, exportName, true);
+    for (const exportName of exportNames) await recordMount(context, exportName);
     const report = await mountCopy(copy, directory, (nbd) => detach(context, nbd)).catch(
       async (error: unknown) => {
         await recordUnmounts(context, exportNames);
@@ -102,21 +102,6 @@ export async function explainMounted(
   if (commands.length === 0) throw error;
   const reason = `it is mounted. First run: ${commands.join('; ')}`;
   throw new ControlError('busy', `cannot remove ${target.name}@${name}: ${reason}`);
-}
-
-/** Has the store record durably whether the snapshot `DEVICE@ID` is mounted. A read-only device drops nothing. */
-async function recordMount(context: CommandContext, exportName: string, isHeld: boolean) {
-  const { device: name, snapshot } = splitSnapshotName(exportName);
-  await context
-    .call('snapshot-hold', { name, snapshot: snapshot ?? '', isHeld, forMount: true })
-    .catch(ignore(['unsupported']));
-}
-
-/** Ends the protection of those exports that are no longer mounted. After a failure, the protection remains. */
-async function recordUnmounts(context: CommandContext, exportNames: readonly string[]) {
-  const mounted = (await loadMounts()).listMountedExports();
-  for (const exportName of exportNames.filter((one) => !mounted.includes(one)))
-    await recordMount(context, exportName, false).catch(ignore(isControlError));
 }
 
 /** Says how much clients can write to the device before the snapshots that are never dropped have filled the store. */

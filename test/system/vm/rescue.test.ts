@@ -111,6 +111,21 @@ describeSteps(
         name: 'runs out of space on XFS under a held snapshot',
         script: rewriteUnderHold('xfs', 'mkfs.xfs -q'),
       },
+      {
+        name: 'drops a scheduled snapshot only after it is detached',
+        script: `
+          dmio create raw --mirror /var/legs/raw-{a,b} --size 8M --snapshot-space 4M
+          dmio attach raw
+          rewrite() { dd if=/dev/urandom of=/dev/dmiod/raw bs=1M count=8 oflag=direct status=none; }
+          rewrite; cksum < /dev/dmiod/raw > /run/expected
+          dmio snapshot create raw@mon --label daily --keep 7
+          dmio attach raw@mon
+          fails rewrite
+          cksum < /dev/dmiod/raw@mon | diff /run/expected -
+          dmio detach raw@mon
+          rewrite
+          dmio detach raw; dmio remove raw --delete-legs`,
+      },
     ],
   },
   {
