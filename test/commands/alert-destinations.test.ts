@@ -66,6 +66,18 @@ describe('[alerts]', () => {
     expect(load().mail).toEqual(['root']);
   });
 
+  it.each(['mial = "me"', 'mail = me', 'mail = 7', 'mail: "me'])(
+    'keeps its other destinations after the mistake %s',
+    (line) => {
+      writeFileSync('dmiod.toml', `[alerts]\n${line}\nrun = "/bin/true"`);
+      expect(load()).toMatchObject({
+        mail: ['root'],
+        run: ['/bin/true'],
+        errors: [expect.stringContaining(':2: ')],
+      });
+    },
+  );
+
   it('stays in use when another part of the file is invalid', () => {
     writeFileSync('dmiod.toml', 'engine = "diesel"\n[alerts]\nmail = "me"');
     expect(load()).toMatchObject({ mail: ['me'], errors: [expect.stringContaining('engine')] });

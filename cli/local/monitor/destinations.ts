@@ -25,6 +25,9 @@ import {
 import { parseTomlText, TomlError } from '../../../daemon/service/config/toml.ts';
 import { getDefaultWebhookFile, getOldFile, readOldFile } from './old-file.ts';
 
+/** Each skipped line costs another parse of the whole file. */
+const MAX_SKIPPED_LINES = 10;
+
 export interface Destinations {
   readonly mail: readonly string[];
   readonly webhooks: readonly URL[];
@@ -90,15 +93,27 @@ export function loadAlertConfig(file: string): AlertConfig {
   return { mail: mailsRoot ? ['root'] : merge('mail'), webhooks, run: merge('run'), errors };
 }
 
-/** Returns the `[alerts]` section of a config file whose other parts may be invalid. */
+/** Returns the valid keys of `[alerts]` in a config file that has mistakes. */
 function salvageSection(file: string, text: string): AlertsSection {
-  try {
-    const { data } = z.object({ alerts: alertsSchema }).safeParse(parseTomlText(text).value);
-    return resolveAlertPaths(dirname(resolve(file)), data?.alerts ?? {});
-  } catch (error) {
-    if (!(error instanceof TomlError)) throw error;
-    return {};
+  const { data } = z.object({ alerts: z.looseObject({}) }).safeParse(salvageToml(text));
+  const valid = Object.entries(data?.alerts ?? {}).filter(
+    ([key, value]) => alertsSchema.safeParse({ [key]: value }).success,
+  );
+  return resolveAlertPaths(dirname(resolve(file)), alertsSchema.parse(Object.fromEntries(valid)));
+}
+
+/** Parses `text` without the lines that have a syntax error. */
+function salvageToml(text: string): unknown {
+  const lines = text.split('\n');
+  for (let count = 0; count <= MAX_SKIPPED_LINES; count++) {
+    try {
+      return parseTomlText(lines.join('\n')).value;
+    } catch (error) {
+      if (!(error instanceof TomlError)) throw error;
+      lines.splice(error.line - 1, 1);
+    }
   }
+  return undefined;
 }
 
 /** Returns the destinations of all `lists`, each of them once. */
