@@ -24,6 +24,12 @@ import {
   type LegFlags,
 } from './device-options.ts';
 
+const EXAMPLES = [
+  'dmio assemble /srv/a.img /srv/b.img',
+  'dmio assemble --scan',
+  'dmio assemble /srv/b.img --degraded --name rescue',
+] as const;
+
 interface AssembleOptions extends LegFlags {
   name?: string;
   scan?: boolean;
@@ -92,12 +98,7 @@ export function addAssemble(program: Command): void {
   addLegFlags(command);
   addOptionFlags(command);
   command.addOption(createEpochOption());
-  withExample(
-    command,
-    'dmio assemble /srv/a.img /srv/b.img',
-    'dmio assemble --scan',
-    'dmio assemble /srv/b.img --degraded --name rescue',
-  );
+  withExample(command, ...EXAMPLES);
   command.action(async (legArgs: string[] | undefined, options: AssembleOptions) => {
     const context = new CommandContext(command);
     const legs = (legArgs ?? []).map(resolveLegPath);

@@ -75,7 +75,7 @@ export function addVerify(program: Command): void {
       if (report.uncheckedBytes === 0) return;
       throw new ControlError('unverified', describeUnchecked(report));
     }
-    const remedy = 'To repair a leg of a running mirror, run: dmio scrub NAME --repair';
+    const remedy = 'To repair a leg of a running mirror, run: dmio scrub NAME';
     throw new ControlError(
       'legs-differ',
       `${leg} contains data that does not match its checksums. ${remedy}`,

@@ -48,9 +48,10 @@ const BLOCKERS: readonly (readonly [command: RegExp, ...Blocker[]])[] = [
 
 /** Replaces a command that cannot work now with what must happen first. */
 export function withoutBlockedCommand(device: DeviceStatus, condition: Condition): Condition {
-  const first = BLOCKERS.flatMap(([command, ...blockers]) =>
-    command.test(condition.command ?? '') ? blockers : [],
-  )
+  const blockers = BLOCKERS.flatMap(([command, ...some]) =>
+    command.test(condition.command ?? '') ? some : [],
+  );
+  const first = [...blockers, ...(condition.remedy === 'repair' ? [readOnly] : [])]
     .map((blocker) => blocker(device))
     .find((reason) => reason !== false);
   if (first === undefined) return condition;

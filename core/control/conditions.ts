@@ -352,9 +352,9 @@ function* checkSnapshots(device: DeviceStatus): Generator<Problem> {
   }
   const { kept = [], afterKept = [], isGrowing = false } = device.snapshots;
   // Only the operator knows whether the snapshots or the newer data matter more, so both ways out are shown.
-  if (sumKeptBytes(kept) >= capacityBytes && !isGrowing)
-    yield { code: 'store-full', kept, afterKept };
-  yield { code: 'store-nearly-full', device, isAtLimit: storeBytes >= limitBytes };
+  const isFull = sumKeptBytes(kept) >= capacityBytes && !isGrowing;
+  if (isFull) yield { code: 'store-full', kept, afterKept };
+  yield { code: 'store-nearly-full', device, isAtLimit: storeBytes >= limitBytes, isFull };
 }
 
 function* checkJobs({ transfers }: DeviceStatus, history: DeviceHistory): Generator<Problem> {

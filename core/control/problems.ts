@@ -441,7 +441,7 @@ const PROBLEMS = {
           ? ''
           : `. If a disk that you have replaced still works, "${shell`dmio leg add ${name} DISK --force`}" may recover them`;
       const cost = hasSnapshots
-        ? '. Copy what you need from the snapshots first, because they lose the chunks around these sectors, and a full store drops them'
+        ? '. Copy what you need from the snapshots first, because they lose the chunks around these sectors'
         : '';
       return advise(
         `${describeCorruptRanges(corrupt, name)}${oldDisk}. Otherwise, find the damaged files with ` +
@@ -472,7 +472,8 @@ const PROBLEMS = {
           'To list it and repair what is possible',
         ] as const,
       }[evidence];
-      return advise(message, action, shell`dmio scrub ${name} --repair`);
+      const option = evidence === 'checksums' ? '' : ' --repair';
+      return advise(message, action, shell`dmio scrub ${name}` + option);
     },
   },
   /** The `copies` were resynced from another leg, and have no vote. */
@@ -707,12 +708,18 @@ const PROBLEMS = {
     health: 'ATTENTION',
     advise: (
       name,
-      { device, isAtLimit }: { readonly device: DeviceStatus } & Flags<'isAtLimit'>,
+      {
+        device,
+        isAtLimit,
+        isFull,
+      }: { readonly device: DeviceStatus } & Flags<'isAtLimit' | 'isFull'>,
     ) => {
       const limit = isAtLimit
         ? '. The store has reached its limit'
         : '. The store grows automatically only while the filesystems of the legs have ample free space';
-      const message = `the snapshot store is nearly full. ${describeFullStore(name, device.snapshots?.kept)}`;
+      const message = isFull
+        ? 'the snapshot store needs more space'
+        : `the snapshot store is nearly full. ${describeFullStore(name, device.snapshots?.kept)}`;
       return adviseOnFullStore(device, message + (device.spareBytes === undefined ? limit : ''));
     },
   },

@@ -277,7 +277,11 @@ describe('dmio create', () => {
     await expectError({ code: 'no-device' }, 'status x');
 
     await ok('create other --mirror free.img c.img --size 1M');
-    await expectRefused(5, /a\.img belongs to mirror .*zero-superblock/, 'leg add other a.img');
+    await expectRefused(
+      5,
+      /a\.img belongs to mirror .*assemble \S+a\.img \S+b\.img.*zero-superblock/,
+      'leg add other a.img',
+    );
     await ok('zero-superblock a.img');
     await ok('leg add other a.img --force');
     await expectRefused(5, /c\.img is already in use by this daemon/, 'assemble c.img');

@@ -67,7 +67,7 @@ describe('--from', () => {
     expect(stripDir(stdout)).toMatch(
       /1 sector not repaired.*\n.*b\.img is correct\n.*a\.img is correct, repaired\n$/,
     );
-    expect(stderr).toMatch(/run: dmio scrub data --repair\n$/);
+    expect(stderr).toMatch(/run: dmio scrub data\n$/);
 
     await ok('scrub data --repair');
     expectEqualData('a.img', 'b.img');

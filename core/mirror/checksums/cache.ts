@@ -361,7 +361,7 @@ export class ChecksumCache {
     this.dropLoad(unit);
   }
 
-  /** Drops all units and marks, after a failed sync or when the mirror starts or stops using the checksums on some leg. */
+  /** Drops all units and marks, after a failed sync or when the mirror starts or stops using a leg's checksums. */
   evictAll(): void {
     this.marks.clear();
     this.units.clear();

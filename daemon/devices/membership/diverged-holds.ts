@@ -2,7 +2,7 @@
 import { checkLegHasNoHolds } from '../../legs/inspect/holds.ts';
 import type { LegContext } from './context.ts';
 
-/** @throws ControlError with code `would-lose-data` if the open leg has a held snapshot that the mirror does not know */
+/** @throws ControlError with code `would-lose-data` if the open leg has a held snapshot that the mirror lacks */
 export async function checkNoOwnHolds(
   { name, runner, currentLegs }: LegContext,
   path: string,

@@ -104,8 +104,8 @@ function applyVerdict(leg: PlannedLeg, verdict: LegVerdict, hasChecksums: boolea
 }
 
 /**
- * Returns the plan of a leg that is missing because it shows an outside write or is an older copy. The superblocks then record that
- * the leg needs a full resync.
+ * Returns the plan of a leg that is missing because it shows an outside write or is an older copy. The
+ * superblocks then record that the leg needs a full resync.
  */
 export function planLeftOutLeg(leg: PlannedLeg, { path, reason }: LeftOutLeg): PlannedLeg {
   return { ...requireFullResync(leg), path, reason };

@@ -75,7 +75,7 @@ export function currentLegError(
   } = legs[0];
   const members = legs.filter(({ superblock }) => superblock.mirrorUuid === mirrorUuid);
   const rename = mirrorName === running ? ` --name old-${mirrorUuid.slice(0, 8)}` : '';
-  const start = [`dmio assemble ${members.map(({ path }) => shellQuote(path)).join(' ')}${rename}`];
+  const start = [formatAssembly(members) + rename];
   const erase = legs.map(formatErasure);
   if (running !== undefined && formerLeg !== undefined) {
     const removal = `dmio leg remove ${shellQuote(running)} ${shellQuote(formerLeg)}`;
@@ -92,6 +92,16 @@ export function currentLegError(
       ? { code: 'current-leg', leg }
       : { code: 're-add-refused', leg, reason: 'current-leg' },
   );
+}
+
+/** Returns the command that starts the mirror of `members`, with those of its in-sync legs that are not among them. */
+export function formatAssembly(members: readonly CurrentLeg[]): string {
+  const others = (members[0]?.superblock.legs ?? []).filter(
+    ({ uuid, state }) =>
+      state === 'in-sync' && !members.some(({ superblock }) => superblock.legUuid === uuid),
+  );
+  const paths = [...members.map(({ path }) => path), ...others.map(({ name }) => name)];
+  return `dmio assemble ${paths.map(shellQuote).join(' ')}`;
 }
 
 function formatErasure({ path, superblock }: CurrentLeg): string {

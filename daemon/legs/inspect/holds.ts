@@ -13,6 +13,7 @@ import { heldError } from '../../../core/control/snapshots.ts';
 import { listsSelfInSync, type Superblock } from '../../../core/mirror/format/superblock.ts';
 import { decodeHeader, getHeaderLength, type Header } from '../../../core/snapshot/header.ts';
 import { BLOCK_SECTORS, getHeaderSector } from '../../../core/snapshot/layout.ts';
+import { formatAssembly } from './current-leg.ts';
 import { readOneLegMetadata } from './superblocks.ts';
 import { readRange } from '../sector-io.ts';
 
@@ -45,10 +46,7 @@ export async function checkLegHasNoHolds(
     .map(({ name }) => name);
   if (held.length === 0) return;
   const stop = mirror === undefined ? [] : [`dmio remove ${shellQuote(mirrorName)}`];
-  const legs = superblock.legs
-    .filter(({ state }) => state === 'in-sync')
-    .map(({ uuid, name }) => shellQuote(uuid === superblock.legUuid ? path : name));
-  throw heldError(action, mirrorName, held, [...stop, `dmio assemble ${legs.join(' ')}`]);
+  throw heldError(action, mirrorName, held, [...stop, formatAssembly([{ path, superblock }])]);
 }
 
 /** Returns the held snapshots on a leg. A leg that is not in sync has no usable snapshots. */
