@@ -58,7 +58,7 @@ const AGE_DISKS: readonly Step[] = [
       read_file() { dd if=/srv/data/perl iflag=direct bs=1M status=none | cmp - /usr/bin/perl; }
       block=$(debugfs -R 'bmap perl 0' /dev/dmiod/data)
       dmsetup message DISK2 0 addbadblock $((2048 + block * 8)); dmsetup message DISK2 0 enable
-      dmio scrub data --dry-run
+      dmio scrub data
       dmsetup message DISK2 0 countbadblocks | grep ' 0 badblock'
       ${followStatus('Handle a bad sector')}`,
   },
