@@ -30,7 +30,8 @@ export async function reportNewestBackup(
       await context.call('transfer-report', { ...job, kind: 'backup', outcome }, REPORT_TIMEOUT_MS);
   } catch (error) {
     if (!isOperationalError(error)) throw error;
-    if (isControlError(error) && error.code === 'unreachable') return;
+    // The backups of a later version are for that version to report.
+    if (isControlError(error) && ['unreachable', 'unsupported'].includes(error.code)) return;
     const reason = getErrorMessage(error);
     context.printWarnings([`cannot update the status of the backups in ${directory}: ${reason}`]);
   }
