@@ -62,7 +62,7 @@ it('names a way to start from a stale leg that needs no daemon', async () => {
 
 it('says that resolving a split brain needs --control', async () => {
   for (const legs of ['a.img b.img', 'a.img', 'b.img']) {
-    const server = await serve(`--mirror ${legs} --create --size 4M --socket s.sock`);
+    const server = await serve(`--mirror ${legs} --create --degraded --size 4M --socket s.sock`);
     expect(qemuIo('s.sock', 'write 0 4k').code).toBe(0);
     await server.stop();
   }

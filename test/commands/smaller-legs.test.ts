@@ -124,6 +124,7 @@ it('resyncs a leg that is restored to its state before the shrink', async () => 
   // A new file has no write stamp, like a restored disk.
   renameSync('old', 'b');
   await start(CONFIG);
+  await ok('leg re-add data b');
   await waitForSync();
   expect(readLegData('b', MIB).equals(Buffer.alloc(MIB, 1))).toBe(true);
 });

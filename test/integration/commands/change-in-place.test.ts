@@ -89,7 +89,7 @@ describe.each(['node', 'auto'])('on the engine %s', (engine) => {
 /** Starts a scrub that takes 16 seconds, and returns the exit code of `dmio scrub` as a promise. */
 async function startSlowScrub(): Promise<{ code: Promise<number | null> }> {
   await ok('set data --resync-min-rate 1M --resync-max-rate 1M');
-  const code = dmio('scrub data').then((result) => result.code);
+  const code = dmio('scrub data --dry-run').then((result) => result.code);
   await waitUntil(async () => (await status()).scrub?.state === 'running');
   return { code };
 }

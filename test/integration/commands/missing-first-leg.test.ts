@@ -57,7 +57,7 @@ describe('dmio serve --create --force, when the first leg', () => {
       );
       expect(existsSync('a') ? readFileSync('a').length : 0).toBe(0);
       rmSync('a', { force: true });
-      await serve(`--mirror b ${CREATE_ARGS} --force`);
+      await serve(`--mirror b ${CREATE_ARGS} --force --degraded`);
       await expectPattern(17, 0, 4);
       await ok('leg re-add data a --create');
       await waitForSync();

@@ -314,7 +314,8 @@ describe('a mirror of a file and an export', () => {
     await server.kill();
     truncateSync('far.img', 2 * SIZE + MIB);
     await server.start();
-    expect((await readd()).outOfSyncBytes).toBe(8 * MIB);
+    // The superblock is gone, so nothing identifies the data that is left.
+    expect((await readd('--force')).outOfSyncBytes).toBe(8 * MIB);
     await expectLegsEqual();
     // Retry, because the daemon learns the new size only from new connections.
     while ((await dmio(`resize data ${2 * SIZE}`)).code !== 0);

@@ -907,7 +907,7 @@ describe('with the default engine', () => {
     await expectError({ code: 'busy', message: /dmio owner leg/ }, 'snapshot rollback leg@empty');
     await waitForSync();
     await ok('remove data');
-    await ok(`assemble ${uri('leg')}`);
+    await ok(`assemble ${uri('leg')} --degraded`);
     await expectSnapshotIntact();
     await ok('remove data');
   });

@@ -40,7 +40,7 @@ for word; do case $word in -*) ;; *) if [ -z "$verb" ]; then verb=$word; else un
 for unit in $units; do
   running="$DPKG_ROOT/running-$unit"
   case $verb in
-    is-active) [ -e "$running" ] || exit 3 ;;
+    is-active) if [ -e "$running" ]; then echo active; else echo inactive; exit 3; fi ;;
     is-enabled) ls -d "$DPKG_ROOT"/etc/systemd/system/*.wants/"$unit" >/dev/null 2>&1 && echo enabled || exit 1 ;;
     show) if [ -e "$running" ]; then echo ${DAEMON_PID}; else echo 0; fi ;;
     start) echo "$unit" >> "$DPKG_ROOT/starts.log"; : > "$running" ;;
