@@ -17,6 +17,11 @@ const WARM_UP_CYCLES = 60;
 const CYCLES = 60;
 /** V8 would otherwise enlarge its young generation during the measurement, which looks like a leak. */
 const FIXED_YOUNG_GENERATION = ['--min-semi-space-size=4', '--max-semi-space-size=4'];
+/** V8 alone collects the old generation too rarely for each part of the measurement to include a collection. */
+const FREQUENT_COLLECTIONS = [
+  '--expose-gc',
+  '--import=data:text/javascript,setInterval(gc,1000).unref()',
+];
 
 const sandbox = new Sandbox();
 
@@ -62,7 +67,12 @@ async function runCycle(): Promise<void> {
 }
 
 it('uses no more memory, descriptors or threads after many mirrors and clients', async () => {
-  const daemon = startProgram(sandbox.dir, ...FIXED_YOUNG_GENERATION, ...DAEMON_ARGS);
+  const daemon = startProgram(
+    sandbox.dir,
+    ...FIXED_YOUNG_GENERATION,
+    ...FREQUENT_COLLECTIONS,
+    ...DAEMON_ARGS,
+  );
   const { pid } = await daemon.waitUntil(() => isReady(daemon));
   // A mirror that stays keeps the I/O thread alive, which would otherwise take its leaks with it.
   sandbox.ok('create', 'other', '--mirror', 'c.img', 'd.img', '--size', '1M');
