@@ -519,17 +519,32 @@ export class LocalVolume implements protocol.Ports {
     }
     if (action === undefined) return;
     log.info({ volume: this.name, leg: leg.id }, `${action} the leg file`);
-    if (action === 'delete') {
-      const isKept = view.volume.status.diverged.includes(leg.id) && !isDisposable(view.volume);
-      await (isKept ? withdrawLeg : deleteLegFile)(this.context, name);
-      await this.update(({ status }) => ({ legs: { ...status.legs, [leg.id]: 'deleted' } }));
-      return;
-    }
+    if (action === 'delete') return this.deleteLeg(view.volume, leg);
     const sizeBytes = await accessDisk(this.context, () =>
       extendLegPath(path, computeLegBytes(view.volume), action === 'create'),
     );
     if (action === 'grow') await daemon.call('resize', { name, sizeBytes });
     else await daemon.call('create', { name, linear: path, sizeBytes });
+  }
+
+  /**
+   * Deletes a leg of this node, or stops the deletion of the volume if dmiod finds a held snapshot on a listed leg.
+   * `status.hasHolds` cannot decide that, because the primary may not have reported a recent hold.
+   */
+  private async deleteLeg(volume: Volume, leg: Leg): Promise<void> {
+    const name = toExportName(volume, leg);
+    try {
+      const args = { name, force: true, deleteLegs: true };
+      if (volume.status.inSync.includes(leg.id))
+        await ignoreCode('no-device', this.context.daemon.call('remove', args));
+    } catch (error) {
+      if (!hasCode(error, 'would-lose-data')) throw error;
+      await this.update(() => ({ hasHolds: true }));
+      return;
+    }
+    const isKept = volume.status.diverged.includes(leg.id) && !isDisposable(volume);
+    await (isKept ? withdrawLeg : deleteLegFile)(this.context, name);
+    await this.update(({ status }) => ({ legs: { ...status.legs, [leg.id]: 'deleted' } }));
   }
 
   private async changeLeg(view: PrimaryView, { id }: Leg): Promise<void> {

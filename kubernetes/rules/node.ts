@@ -271,7 +271,7 @@ export function reportMirror(volume: Volume, mirror: DeviceStatus): Partial<Volu
   const stepBytes = Math.min(storeBytes, volume.spec.sizeBytes);
   const nextBytes = Math.min(storeBytes + stepBytes, computeMaxStoreBytes(volume));
   const hasHolds = store?.held !== undefined;
-  // A store that is still loading says nothing about holds, and a deletion that has begun cannot stop.
+  // A store that is still loading says nothing about holds. Once the deletion has begun, the legs decide.
   const changesHolds =
     store !== null && !isDisposable(volume) && hasHolds !== (volume.status.hasHolds ?? false);
   return {

@@ -101,7 +101,7 @@ export function hasRecord({ status }: Volume): boolean {
   return status.provisioned && status.inSync.length > 0 && !status.lossAccepted;
 }
 
-/** Returns true if nothing needs the volume's data anymore. This never becomes false again. */
+/** Returns true if nothing needs the volume's data anymore. Only a hold that an agent finds on its leg revokes that. */
 export function isDisposable({ spec, status }: Volume): boolean {
   return spec.deleted && spec.snapshots.length === 0 && !status.staged && status.hasHolds !== true;
 }

@@ -172,6 +172,35 @@ describe('the CSI driver', () => {
     await cluster.deleteVolumes('source', 'other', 'small');
   });
 
+  it('keeps a deleted volume for a hold that its agent has not reported', async () => {
+    const cluster = getCluster();
+    await cluster.createVolume('held');
+    const [node] = await cluster.getNodesByLeg('held');
+    await fill(await node.use('held'), 1);
+    await node.release('held');
+    const snapshot = { name: 'held', snapshot: 'evidence' };
+    await node.daemon.call('snapshot-create', snapshot);
+    await cluster.waitForVolume('held', ({ status }) => !status.staged);
+    await node.killAgent();
+    await node.daemon.call('snapshot-hold', { ...snapshot, isHeld: true });
+    await cluster.call('DeleteVolume', { volumeId: 'held' });
+    await node.startAgent();
+
+    const { status } = await cluster.waitForVolume(
+      'held',
+      (v) => v.status.hasHolds === true && v.status.primary !== '',
+    );
+    const { daemon } = cluster.nodes.find(({ name }) => name === status.primary) ?? node;
+    await cluster.waitUntil(
+      'the snapshot is back',
+      async () => (await daemon.find('held'))?.snapshots?.count === 1,
+    );
+    expect(cluster.nodes.flatMap((one) => one.listLegFiles('held'))).toHaveLength(2);
+    await daemon.call('snapshot-hold', { ...snapshot, isHeld: false });
+    await cluster.waitUntilGone('held');
+    expect(cluster.nodes.flatMap((one) => one.listLegFiles('held'))).toEqual([]);
+  });
+
   it('never formats a volume twice, or one with unknown content', async () => {
     const cluster = getCluster();
     const [node] = cluster.nodes;
