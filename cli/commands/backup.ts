@@ -4,12 +4,14 @@
 import { statSync } from 'node:fs';
 import { dirname, resolve } from 'node:path';
 import type { Command } from 'commander';
-import { isSystemError } from '../../core/base/expected-errors.ts';
+import { fallBackOn, isSystemError } from '../../core/base/expected-errors.ts';
 import { pickRetention } from '../../core/base/retention.ts';
-import { ControlError } from '../../core/control/error.ts';
+import type { ClientStatus } from '../../core/control/clients.ts';
+import { ControlError, isControlError } from '../../core/control/error.ts';
 import { splitSnapshotName } from '../../core/control/name.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
+import type { DeviceStatus } from '../../core/control/status.ts';
 import type { TransferStatus } from '../../core/control/transfers.ts';
 import { CommandContext, parseSocketOption, withExample } from '../client/context.ts';
 import { checkServedHere } from '../client/checkpoints.ts';
@@ -340,12 +342,28 @@ async function checkDestination(
   checkIsLocalPath(name, typed);
   await checkServedHere(context, name, `cannot back up ${name}`);
   const [device] = (await context.call('status', { name, waitForStart: true })).devices;
-  const attached = device?.attached ?? [];
-  const { clients } = device?.connections
-    ? await context.call('clients', { name, action: 'list' })
-    : { clients: [] };
-  await checkNotOnDevice({ name, attached, clients }, directory);
+  const { devices } = await context.call('status', {});
+  await checkNotOnDevice(
+    name,
+    { devices, clients: await listClients(context, devices) },
+    directory,
+  );
   return checkMounted(name, directory, device?.transfers ?? []);
+}
+
+/** Returns the clients of the devices that this host serves. A device that has just been removed has none. */
+async function listClients(
+  context: CommandContext,
+  devices: readonly DeviceStatus[],
+): Promise<ClientStatus[]> {
+  const clients: ClientStatus[] = [];
+  for (const { name } of devices.filter(
+    ({ connections, role }) => connections > 0 && role !== 'forward',
+  )) {
+    const report = await context.call('clients', { name }).catch(fallBackOn(isControlError, null));
+    clients.push(...(report?.clients ?? []));
+  }
+  return clients;
 }
 
 /**

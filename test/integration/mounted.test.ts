@@ -5,7 +5,6 @@
 import { closeSync, constants, mkdirSync, openSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { spawn } from 'node:child_process';
-import type { ChildProcess } from 'node:child_process';
 
 import { needs } from '../support/capabilities.ts';
 import { dmio, startDaemon } from '../support/process/programs.ts';
@@ -27,11 +26,9 @@ const VERIFY = ['--direct=1', '--end_fsync=1', '--verify=crc32c', '--verify_fata
 
 /** Cleanup steps, which run in reverse order after each test, even a failed one. */
 const cleanups: (() => void)[] = [];
-let fuse: ChildProcess | undefined;
 
 afterEach(() => {
   for (const step of cleanups.splice(0).reverse()) step();
-  fuse = undefined;
 });
 
 /**
@@ -59,13 +56,13 @@ function expectSuccess(
  * Mounts the export with nbdfuse, which opens several connections. Waits for the mount, registers a
  * cleanup step that unmounts it, and returns the path of the file that represents the export.
  */
-async function mountWithNbdfuse(daemon: TestProcess, uri: string): Promise<string> {
-  const dir = sandbox.path('fuse');
+async function mountWithNbdfuse(daemon: TestProcess, name: string): Promise<string> {
+  const dir = sandbox.path(`${name}-fuse`);
   mkdirSync(dir);
-  fuse = spawn('nbdfuse', [join(dir, 'nbd'), uri], { stdio: 'ignore' });
+  const fuse = spawn('nbdfuse', [join(dir, 'nbd'), sandbox.exportUri(name)], { stdio: 'ignore' });
   cleanups.push(() => {
     runSync(sandbox.dir, 'umount', '-l', dir);
-    fuse?.kill();
+    fuse.kill();
   });
   await daemon.waitUntil(() => runSync(sandbox.dir, 'mountpoint', '-q', dir).code === 0);
   return join(dir, 'nbd');
@@ -90,7 +87,7 @@ describe('a filesystem mounted on a mirror', () => {
     async ({ make, check }) => {
       const daemon = await startDaemon(sandbox.dir);
       sandbox.ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '400M');
-      const file = await mountWithNbdfuse(daemon, sandbox.exportUri('data'));
+      const file = await mountWithNbdfuse(daemon, 'data');
       const loop = runProgram('losetup', '-f', '--show', '--direct-io=on', file);
       // Detach the loop device only once, because another test may reuse it immediately afterwards.
       let isAttached = true;
@@ -118,11 +115,43 @@ describe('a filesystem mounted on a mirror', () => {
       expectSuccess([check[0] ?? '', ...check.slice(1), loop]);
       expectSuccess(['losetup', '-d', loop]);
       isAttached = false;
-      expectSuccess(['umount', sandbox.path('fuse')]);
+      expectSuccess(['umount', sandbox.path('data-fuse')]);
 
       expect(await daemon.stop()).toBe(0);
       expectSuccess(['cmp', '-n', String(400 * 2 ** 20), 'a.img', 'b.img']);
       expectSuccess([check[0] ?? '', ...check.slice(1), 'b.img']);
     },
   );
+
+  it('receives no backup of the mirror, not even through an overlay or another mirror', async () => {
+    const daemon = await startDaemon(sandbox.dir);
+    const create = (name: string, size: string, ...legs: string[]) =>
+      expect(dmio(sandbox.dir, 'create', name, '--mirror', ...legs, '--size', size).code).toBe(0);
+    const mountExt4 = async (name: string): Promise<string> => {
+      const file = await mountWithNbdfuse(daemon, name);
+      expectSuccess(['mkfs.ext4', '-q', file]);
+      const dir = sandbox.path(`${name}-mount`);
+      expectSuccess(['mount', '--mkdir', '-o', 'loop', file, dir], ['umount', '-l', dir]);
+      return dir;
+    };
+    const backUp = (dir: string) =>
+      dmio(sandbox.dir, 'backup', 'create', 'data', join(dir, 'backup'), '--dry-run');
+    const refusal = { code: 2, stderr: expect.stringContaining('is on data itself') as string };
+
+    create('data', '64M', 'a.img', 'b.img');
+    const data = await mountExt4('data');
+    expectSuccess(['mkdir', 'lower', 'merged', `${data}/up per`, `${data}/work`]);
+    const layers = `lowerdir=lower,upperdir=${data}/up per,workdir=${data}/work`;
+    expectSuccess(
+      ['mount', '-t', 'overlay', '-o', layers, 'overlay', 'merged'],
+      ['umount', '-l', 'merged'],
+    );
+    expect(backUp('merged')).toMatchObject(refusal);
+
+    create('stacked', '8M', `${data}/a.img`, `${data}/b.img`);
+    expect(backUp(await mountExt4('stacked'))).toMatchObject(refusal);
+
+    create('half', '8M', `${data}/c.img`, 'd.img');
+    expect(backUp(await mountExt4('half'))).toMatchObject({ code: 0 });
+  });
 });

@@ -24,13 +24,16 @@ export function listDiskMounts(sysfsDir: string, root = '/'): readonly DiskMount
   return findMounts(listWithHolders(sysfsDir), root);
 }
 
+/** The fields of a mount that identify its block device. */
+export type MountSource = Pick<Mount, 'device' | 'source'>;
+
 /** Returns a test for the mounts of a disk, its partitions, and the devices that are stacked on them. */
-export function createMountFilter(sysfsDir: string): (mount: Mount) => boolean {
+export function createMountFilter(sysfsDir: string): (mount: MountSource) => boolean {
   return matchMounts(listWithHolders(sysfsDir));
 }
 
 /** Returns a test for the mounts of exactly the devices with these directories in sysfs. */
-function matchMounts(dirs: readonly string[]): (mount: Mount) => boolean {
+function matchMounts(dirs: readonly string[]): (mount: MountSource) => boolean {
   const numbers = dirs.map((dir) => tryReadFile(join(dir, 'dev')));
   const paths = dirs.map(toDevicePath);
   return ({ device, source }) => numbers.includes(device) || paths.includes(source);

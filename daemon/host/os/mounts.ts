@@ -20,6 +20,8 @@ export interface Mount {
   readonly type: string;
   /** The mount source, such as `/dev/sda2`. */
   readonly source: string;
+  /** The directory that receives the writes to an overlayfs, or null. */
+  readonly upperDir: string | null;
   /** The flag of this mount. A mount namespace has its own copy of it. */
   readonly isMountReadOnly: boolean;
   /** The flag of the filesystem, which all of its mounts share. */
@@ -47,7 +49,11 @@ export function parseMounts(text: string): readonly Mount[] {
       isMountReadOnly: mountOptions.split(',').includes('ro'),
       isFilesystemReadOnly: options.split(',').includes('ro'),
     };
-    return [{ id, parentId, peerGroup, master, device, root, mountPoint, type, source, ...flags }];
+    // A comma inside a value is escaped, so the options are split before they are decoded.
+    const upper = /,upperdir=([^, ]+)\S*$/.exec(line)?.[1];
+    const upperDir = upper === undefined ? null : unescapeOctal(upper);
+    const place = { device, root, mountPoint, type, source, upperDir };
+    return [{ id, parentId, peerGroup, master, ...place, ...flags }];
   });
 }
 
