@@ -16,7 +16,13 @@ import {
 } from '../../core/control/error.ts';
 import { VERSION } from '../../core/control/version.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import { DEFAULT_CONFIG_FILE, loadConfig, parseConfig, readConfigText } from './config/load.ts';
+import {
+  DEFAULT_CONFIG_FILE,
+  DEFAULT_STATE_DIR,
+  loadConfig,
+  parseConfig,
+  readConfigText,
+} from './config/load.ts';
 import { listAccessWarnings } from './config/access-warnings.ts';
 import { validateMetricsHost } from './config/network.ts';
 import { toPeers } from './config/peers.ts';
@@ -48,7 +54,7 @@ import { withTimeout } from '../host/os/timing.ts';
 
 const DEFAULTS = {
   control: '/run/dmiod/control.sock',
-  stateDir: '/var/lib/dmiod',
+  stateDir: DEFAULT_STATE_DIR,
   listen: { kind: 'unix', path: '/run/dmiod/nbd.sock' },
   logLevel: 'info',
 } as const;

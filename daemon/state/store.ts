@@ -41,6 +41,7 @@ import { StateFileDir } from './mirror-state-files.ts';
 import { OutdatedMarks } from './outdated-marks.ts';
 import { OwnerFiles } from './owner-files.ts';
 
+export const TRANSFERS_DIR = 'transfers';
 const SUFFIX = '.json';
 
 /** The result of reading a device record. Exactly one of `record` and `loadError` is null. */
@@ -86,7 +87,7 @@ export class StateStore {
     this.clients = new ClientFile(join(path, 'clients.json'), this.cache);
     this.verifiersPath = join(path, 'verifiers.json');
     this.eventsPath = join(path, 'events');
-    this.transfersDir = join(path, 'transfers');
+    this.transfersDir = join(path, TRANSFERS_DIR);
     this.incidentsDir = join(path, 'incidents');
     this.syscalls = syscalls;
   }
@@ -309,7 +310,11 @@ function openLockFile(path: string): number {
   }
 }
 
-function lockStateDir(path: string, syscalls: SystemCalls): number {
+/**
+ * Returns the descriptor that holds the lock of a state directory.
+ * @throws ControlError with code `address-in-use` or `io`
+ */
+export function lockStateDir(path: string, syscalls: SystemCalls): number {
   const fd = openLockFile(join(path, 'lock'));
   const errno = syscalls.flock(fd, LOCK.EX | LOCK.NB);
   if (errno === ERRNO.OK) return fd;

@@ -121,15 +121,7 @@ export class TransferLog extends DeviceFiles<readonly Entry[]> {
       const event = { kind: 'transfer-failed', leg: null, transfer: kind, peer } as const;
       if (error === null) this.onFailure(name, { ...event, error: message });
     };
-    if (outcome.code === 'listed') {
-      const revised = known && applyListing(known, outcome);
-      if (revised === undefined || revised === known) return;
-      if (revised.errorCode === DAMAGED.errorCode) raise(DAMAGED.error);
-      return this.save(
-        name,
-        entries.map((entry) => (entry === known ? revised : entry)),
-      );
-    }
+    if (outcome.code === 'listed') return this.recordListing(name, peer, outcome);
     const isRunning = this.liveRuns.has(known?.runId ?? '');
     if (outcome.code === 'failed' && isRunning && outcome.hasStarted !== true) return;
     if (report.isFallback === true && error !== null) return;
@@ -165,6 +157,27 @@ export class TransferLog extends DeviceFiles<readonly Entry[]> {
       ...(outcome.code === 'failed' && { error: escapeControlChars(outcome.error) }),
     };
     await this.save(name, [...others, entry].slice(-MAX_ENTRIES));
+  }
+
+  /** Records which image is the newest usable one in the backup directory `peer`. */
+  async recordListing(name: string, peer: string, listing: Listing): Promise<void> {
+    const entries = this.load(name) ?? [];
+    const known = entries.find((entry) => entry.kind === 'backup' && entry.peer === peer);
+    if (known === undefined) return;
+    const revised = applyListing(known, listing);
+    if (revised === known) return;
+    if (revised.errorCode === DAMAGED.errorCode && this.getError(known) === null)
+      this.onFailure(name, {
+        kind: 'transfer-failed',
+        leg: null,
+        transfer: 'backup',
+        peer,
+        error: DAMAGED.error,
+      });
+    await this.save(
+      name,
+      entries.map((entry) => (entry === known ? revised : entry)),
+    );
   }
 
   /** Returns the ID for a new run, which is live until it has a result or its connection ends. */

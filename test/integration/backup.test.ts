@@ -340,6 +340,24 @@ describe('on a separate filesystem', () => {
     expect([code, stderr]).toEqual([1, expect.stringContaining('deleted when the service ends')]);
   });
 
+  it('does not count an image whose damage was found while the daemon was stopped', async () => {
+    const directory = await createMirror();
+    const { image } = JSON.parse(sandbox.ok('--json', 'backup', 'data', directory)) as {
+      image: string;
+    };
+    await daemon.stop();
+    corrupt(image);
+    const verify = `${process.execPath} ${DMIO} --control control.sock verify ${directory}`;
+    const script = `mount -t tmpfs tmpfs /var/lib && ln -s "$PWD/state" /var/lib/dmiod && ${verify}`;
+    const { code, stderr } = await runAsync(sandbox.dir, 'unshare', '--mount', 'sh', '-c', script);
+    expect([code, stderr]).toEqual([13, expect.not.stringContaining('warning')]);
+    await startDaemon(sandbox.dir);
+    expect(sandbox.getStatus('data')).toMatchObject({
+      transfers: [{ dataTimeMs: null, errorCode: 'bad-image' }],
+      conditions: [{ code: 'job-failed' }],
+    });
+  });
+
   it("neither follows another user's link to the directory, nor writes to that user's file", async () => {
     const directory = await createMirror();
     symlinkSync(sandbox.dir, sandbox.path('link'));

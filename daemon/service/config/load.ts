@@ -19,6 +19,7 @@ import { parseTomlText, TomlError } from './toml.ts';
 import type { TomlDocument } from './toml.ts';
 
 export const DEFAULT_CONFIG_FILE = '/etc/dmiod/dmiod.toml';
+export const DEFAULT_STATE_DIR = '/var/lib/dmiod';
 
 export const NO_CONFIG: Config = { device: withoutPrototype({}) };
 
