@@ -8,8 +8,6 @@ import {
   ON_BOTH_ENGINES,
   SUITE_DIRS,
   SYSTEM_SUITES,
-  TOO_SLOW_FOR_CI,
-  TOO_SLOW_FOR_QUICK,
   WITH_CURRENT_CLIENTS,
 } from './dist/test/support/suites.js';
 
@@ -39,7 +37,6 @@ const DIST = `${import.meta.dirname}/dist/test`;
 const matchSuites = (...names) =>
   names.flatMap((name) => SUITE_DIRS[name]).map((dir) => `${DIST}/${dir}/**/*.test.js`);
 const matchFiles = (names) => names.map((name) => `${DIST}/${name}.test.js`);
-const excludeFiles = (names) => matchFiles(names).map((pattern) => `!${pattern}`);
 
 /** Defines a Jest project. Test daemons use `engine`; see test/support/process/programs.ts. */
 const defineProject = (testMatch, engine = 'auto') => ({
@@ -54,16 +51,11 @@ const defineProject = (testMatch, engine = 'auto') => ({
 /** The projects of each suite: those of test/support/suites.ts, and other selections of the same files. */
 const PROJECTS = {
   ...Object.fromEntries(SYSTEM_SUITES.map((name) => [name, [defineProject(matchSuites(name))]])),
-  quick: [defineProject([...matchSuites('quick'), ...excludeFiles(TOO_SLOW_FOR_QUICK)])],
+  quick: [defineProject(matchSuites('quick'))],
   integration: [
-    defineProject([
-      ...matchSuites('integration'),
-      ...matchFiles(TOO_SLOW_FOR_QUICK),
-      ...excludeFiles(TOO_SLOW_FOR_CI),
-    ]),
+    defineProject(matchSuites('integration')),
     defineProject(matchFiles(ON_BOTH_ENGINES.map((name) => `integration/${name}`)), 'node'),
   ],
-  slow: [defineProject(matchFiles(TOO_SLOW_FOR_CI))],
   clients: [defineProject([...matchSuites('clients'), ...matchFiles(WITH_CURRENT_CLIENTS)])],
   all: [defineProject(matchSuites(...Object.keys(SUITE_DIRS).filter((name) => !hasSetup(name))))],
   long: [defineProject(matchSuites('quick', 'integration'))],

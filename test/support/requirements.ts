@@ -220,7 +220,6 @@ const INTEGRATION_REQUIREMENTS: readonly Requirement[] = [
 const SUITE_REQUIREMENTS: Readonly<Record<string, readonly Requirement[]>> = {
   integration: INTEGRATION_REQUIREMENTS,
   long: INTEGRATION_REQUIREMENTS,
-  slow: INTEGRATION_REQUIREMENTS,
   'node-engine': INTEGRATION_REQUIREMENTS,
   arm: ARM_REQUIREMENTS,
   clients: CLIENT_REQUIREMENTS,

@@ -1,5 +1,4 @@
-// Divides the test files into suites by their directories, with exceptions for slow files. jest.config.js
-// runs one suite at a time.
+// Divides the test files into suites by their directories. jest.config.js runs one suite at a time.
 import { existsSync, readdirSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -17,65 +16,6 @@ export const SUITE_DIRS: Readonly<Record<string, readonly string[]>> = {
   integration: ['integration'],
   ...Object.fromEntries(SYSTEM_SUITES.map((name) => [name, [`system/${name}`]])),
 };
-
-/** The files of `quick` that run in `integration` instead, so that `npm test` stays below four minutes. */
-export const TOO_SLOW_FOR_QUICK = [
-  'commands/adopt',
-  'commands/assemble',
-  'commands/bad-blocks',
-  'commands/checksums',
-  'commands/conditions',
-  'commands/corrupt-source',
-  'commands/current-legs',
-  'commands/daemon-process',
-  'commands/deleted-state',
-  'commands/disk-legs',
-  'commands/dropped-writes',
-  'commands/enlarged-legs',
-  'commands/existing-data',
-  'commands/failing-state-dir',
-  'commands/foreign-metadata',
-  'commands/live-changes',
-  'commands/maintenance',
-  'commands/migrate',
-  'commands/leg-metadata',
-  'commands/network',
-  'commands/newer-formats',
-  'commands/on-peer-loss',
-  'commands/read-only',
-  'commands/read-only-trust',
-  'commands/remote-holes',
-  'commands/resize',
-  'commands/restart',
-  'commands/restored-state',
-  'commands/scrub-repair',
-  'commands/serve',
-  'commands/smaller-legs',
-  'commands/unreadable-head',
-  'commands/usage-errors',
-  'commands/used-disks',
-  'unit/mirror/diverged-legs',
-  'unit/repository/jest-run',
-];
-
-/**
- * The files of `integration` that form the soak's suite `slow` instead, so that CI stays below an hour. A
- * file may be listed only if it is not the sole end-to-end test of a feature.
- */
-export const TOO_SLOW_FOR_CI = [
-  'integration/bench',
-  'integration/departure-unwritable',
-  'integration/frozen-filesystem',
-  'integration/model-witness',
-  'integration/mounted-legs',
-  'integration/outdating',
-  'integration/peer-advice',
-  'integration/proportional-work',
-  'integration/recovery-page',
-  'integration/roles',
-  'integration/sim/exhaustive',
-  'integration/slow-bad-sector',
-];
 
 /** The files of other suites that the suite `clients` repeats, because they run the distribution's NBD programs. */
 export const WITH_CURRENT_CLIENTS = [

@@ -35,7 +35,8 @@ export const STEP_COMMANDS: readonly CommandName[] = [
 /** The commands that the test never sends, each with the reason. */
 export const EXCLUDED_COMMANDS: Readonly<Partial<Record<CommandName, string>>> = {
   'zero-superblock': 'concerns only legs that belong to no device',
-  'snapshot-failed': 'only raises a warning, which test/commands/conditions.test.ts covers',
+  'snapshot-failed':
+    'only raises a warning, which test/integration/commands/conditions.test.ts covers',
   'check-witness': 'changes nothing, and test/integration/witness-client.test.ts covers it',
   attach: 'needs the nbd driver of the kernel, which only the guest tests have',
   detach: 'needs the nbd driver of the kernel, which only the guest tests have',

@@ -21,7 +21,6 @@ const SUITES: Readonly<Record<string, Command>> = {
   sim: ['dist/test/sim/main.js', `--hours 0.1 --seed ${SEED}`],
   fuzz: ['dist/test/support/fuzz/main.js', `--bytes 24M --seed ${SEED}`],
   long: ['scripts/test.js --suite long', '--findRelatedTests dist/test/support/long-run.js'],
-  slow: ['scripts/test.js --suite slow'],
   // Only programs.ts applies the choice of the engine, so other files would merely repeat CI.
   'node-engine': [
     'scripts/test.js --suite node-engine',

@@ -3,13 +3,7 @@ import { readdirSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { ROOT } from '../../support/root.ts';
-import {
-  ON_BOTH_ENGINES,
-  SUITE_DIRS,
-  TOO_SLOW_FOR_CI,
-  TOO_SLOW_FOR_QUICK,
-  WITH_CURRENT_CLIENTS,
-} from '../../support/suites.ts';
+import { ON_BOTH_ENGINES, SUITE_DIRS, WITH_CURRENT_CLIENTS } from '../../support/suites.ts';
 
 const files = readdirSync(join(ROOT, 'test'), { recursive: true, encoding: 'utf8' }).filter(
   (file) => file.endsWith('.test.ts'),
@@ -24,11 +18,6 @@ it('has every test file in exactly one suite', () => {
 it('repeats only existing files on the node engine', () => {
   const isMissing = (name: string) => !files.includes(`integration/${name}.test.ts`);
   expect(ON_BOTH_ENGINES.filter(isMissing)).toEqual([]);
-});
-
-it('lists only existing files as too slow', () => {
-  const isMissing = (name: string) => !files.includes(`${name}.test.ts`);
-  expect([...TOO_SLOW_FOR_QUICK, ...TOO_SLOW_FOR_CI].filter(isMissing)).toEqual([]);
 });
 
 it('repeats only existing files with the current clients', () => {
