@@ -11,6 +11,7 @@ import { TestEnvironment } from 'jest-environment-node';
 
 import { exitImmediately } from '../../daemon/host/data-path/syscall.ts';
 import { SKIP_MARKER } from './closing-line-reporter.ts';
+import { startTiming } from './file-times.ts';
 
 /** Removal is retried because a killed process may still write for a moment after the kill. */
 const RM_OPTIONS = { recursive: true, force: true, maxRetries: 20, retryDelay: 10 } as const;
@@ -53,11 +54,13 @@ interface TestNode {
 export default class Environment extends TestEnvironment {
   private readonly tempDirs: string[] = [];
   private readonly skipReasons = new Map<TestNode, string>();
+  private readonly recordTimes: () => void;
   private readonly earlierExitListeners = REAL_PROCESS.listeners('exit');
 
   /** Gives the test file its own `process` object, which inherits from the real one. */
   constructor(...args: ConstructorParameters<typeof TestEnvironment>) {
     super(...args);
+    this.recordTimes = startTiming(args[1].testPath);
     // Use an object that inherits from `process`, so that a test's changes to it are discarded with
     // the test file.
     this.global.process = Object.create(REAL_PROCESS, STDIO_DESCRIPTORS) as NodeJS.Process;
@@ -112,5 +115,6 @@ export default class Environment extends TestEnvironment {
     for (const listener of REAL_PROCESS.listeners('exit'))
       if (!this.earlierExitListeners.includes(listener)) REAL_PROCESS.off('exit', listener);
     for (const dir of this.tempDirs) rmSync(dir, RM_OPTIONS);
+    this.recordTimes();
   }
 }
