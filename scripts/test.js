@@ -3,7 +3,7 @@
 //   npm test                               the suite `quick`
 //   npm test -- PATTERN...                 the matching files of all suites that need no guest or container
 //   npm test -- --suite NAME [PATTERN...]  one suite; see jest.config.js
-import { spawn } from 'node:child_process';
+import { execFileSync, spawn } from 'node:child_process';
 import { join } from 'node:path';
 
 import {
@@ -18,6 +18,8 @@ const suite = args[0] === '--suite' ? (args.splice(0, 2)[1] ?? '') : defaultSuit
 if (!ensureRequirements(listRequirements(suite))) process.exit(1);
 
 const root = join(import.meta.dirname, '..');
+process.env.NODE_COMPILE_CACHE = join(root, 'node_modules/.cache/node');
+execFileSync(process.execPath, [join(root, 'dist/test/support/warm-compile-cache.js')]);
 const jest = spawn(process.execPath, [join(root, 'node_modules/jest/bin/jest.js'), ...args], {
   cwd: root,
   stdio: 'inherit',

@@ -8,7 +8,6 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import type { Prng } from '../support/util/prng.ts';
 import type { CommandResults } from '../../core/control/commands.ts';
 import type { DeviceStatus, EventStatus } from '../../core/control/status.ts';
-import { ROOT } from '../support/root.ts';
 import type { InjectedError } from './actions/step-faults.ts';
 import type { Content } from './content.ts';
 import { Device, type Facts } from './device.ts';
@@ -84,10 +83,7 @@ export class World {
 
   constructor(programs: string, setup: Setup) {
     const { dir } = this;
-    const environment = [
-      ...this.storage.interceptor.environment,
-      `NODE_COMPILE_CACHE=${ROOT}/node_modules/.cache/model-test`,
-    ];
+    const { environment } = this.storage.interceptor;
     const options = { ...setup, dir, programs, environment };
     const hosts = { a: new Host('a', options), b: new Host('b', options) };
     this.setup = setup;
