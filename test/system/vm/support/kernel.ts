@@ -2,7 +2,7 @@
 // guest/build.sh provides.
 import { spawn } from 'node:child_process';
 import type { ChildProcess } from 'node:child_process';
-import { existsSync, statfsSync } from 'node:fs';
+import { existsSync, readFileSync, statfsSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 
@@ -36,8 +36,12 @@ export function startKernel(kernel: Kernel, args: readonly string[]): ChildProce
   const image = imageDir();
   const isNewer = kernel === 'newer' && existsSync(join(image, 'newer'));
   return spawn(
-    join(image, isNewer ? 'newer/linux.uml' : 'uml/usr/bin/linux.uml'),
+    'taskset',
     [
+      ...['--cpu-list', String(chooseCpu())],
+      ...(isNewer
+        ? ['env', 'LD_LIBRARY_PATH=newer', join(image, 'newer/linux.uml')]
+        : [join(image, 'uml/usr/bin/linux.uml')]),
       ...KERNEL_ARGS,
       ...SYSTEMD_ARGS,
       ...args,
@@ -48,11 +52,28 @@ export function startKernel(kernel: Kernel, args: readonly string[]): ChildProce
     {
       // The newer kernel finds its dynamic loader and libc relative to this directory.
       cwd: image,
-      env: { ...buildEnvironment(), ...(isNewer ? { LD_LIBRARY_PATH: 'newer' } : {}) },
+      env: buildEnvironment(),
       stdio: ['ignore', 'pipe', 'pipe'],
       detached: true,
     },
   );
+}
+
+/**
+ * Returns the host CPU for the guests of this Jest worker. Each system call and page fault in a guest switches between
+ * two host processes, which is faster if both run on the same CPU.
+ */
+function chooseCpu(): number {
+  const status = readFileSync('/proc/self/status', 'utf8');
+  const mask = BigInt(
+    `0x${/^Cpus_allowed:\s*(\S+)/m.exec(status)?.[1]?.replaceAll(',', '') ?? ''}`,
+  );
+  const cpus = mask
+    .toString(2)
+    .split('')
+    .reverse()
+    .flatMap((bit, cpu) => (bit === '1' ? [cpu] : []));
+  return cpus[Number(process.env['JEST_WORKER_ID'] ?? 0) % cpus.length] ?? 0;
 }
 
 /**
