@@ -19,7 +19,10 @@ export const SUITE_DIRS: Readonly<Record<string, readonly string[]>> = {
 
 /** The files of other suites that the suite `clients` repeats, because they run the distribution's NBD programs. */
 export const WITH_CURRENT_CLIENTS = [
-  'integration/interop/*',
+  'integration/interop/table',
+  'integration/interop/tls',
+  'integration/interop/tls-legs',
+  'integration/interop/tls-revocation',
   'integration/remote-conformance',
   'integration/commands/clients',
   'integration/commands/remote-legs',

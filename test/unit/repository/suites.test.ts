@@ -21,6 +21,6 @@ it('repeats only existing files on the node engine', () => {
 });
 
 it('repeats only existing files with the current clients', () => {
-  const isMissing = (name: string) => !files.some((file) => file.startsWith(name.replace('*', '')));
+  const isMissing = (name: string) => !files.includes(`${name}.test.ts`);
   expect(WITH_CURRENT_CLIENTS.filter(isMissing)).toEqual([]);
 });
