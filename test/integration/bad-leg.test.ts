@@ -5,6 +5,7 @@ import { rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { NO_LEG_ERRORS, type DeviceStatus } from '../../core/control/status.ts';
+import { isActiveState } from '../../core/mirror/legs/leg.ts';
 import { needs } from '../support/capabilities.ts';
 import { serveWithBadSector } from '../support/process/bad-sector.ts';
 import { createFaultyLeg, mountSmallTmpfs } from '../support/process/faulty-leg.ts';
@@ -17,13 +18,19 @@ needs('FUSE');
 
 const sandbox = new Sandbox();
 const ok = (...args: readonly string[]): string => sandbox.ok(...args);
-const status = (): DeviceStatus => sandbox.getStatus('data');
+const status = (): Promise<DeviceStatus> => sandbox.queryStatus('data');
+const waitUntil = (isReady: (device: DeviceStatus) => boolean): Promise<void> =>
+  sandbox.waitForStatus('data', isReady);
+
+async function startWithoutAutoReAdd(): Promise<void> {
+  writeFileSync(sandbox.path('dmiod.toml'), 'auto-re-add = false\n');
+  await startDaemon(sandbox.dir, '--config', 'dmiod.toml');
+}
 
 it('fails a leg with write errors under traffic without client errors, and shows it in the status', async () => {
   const leg = await createFaultyLeg(sandbox.dir, 'bad', 'pwrite', 32);
   // On a busy machine, an automatic re-add would begin before the test has seen the failed leg.
-  writeFileSync(sandbox.path('dmiod.toml'), 'auto-re-add = false\n');
-  const daemon = await startDaemon(sandbox.dir, '--config', 'dmiod.toml');
+  await startWithoutAutoReAdd();
   ok('create', 'data', '--mirror', 'good.img', leg.path, '--size', '32M', '--assume-clean');
   const clients = startFioTraffic(
     sandbox.dir,
@@ -31,11 +38,11 @@ it('fails a leg with write errors under traffic without client errors, and shows
     '--size=32M',
     '--iodepth=16',
   );
-  await daemon.waitUntil(() => status().connections > 0);
+  await waitUntil(({ connections }) => connections > 0);
   leg.injectFault();
-  await daemon.waitUntil(() => (status().legs[1]?.errors.write ?? 0) > 0);
+  await waitUntil(({ legs }) => (legs[1]?.errors.write ?? 0) > 0);
   expect(new Set(await clients.stop())).toEqual(new Set([0]));
-  const { state, legs } = status();
+  const { state, legs } = await status();
   expect(state).toBe('degraded');
   expect(legs[0]).toMatchObject({ state: 'in-sync', errors: NO_LEG_ERRORS });
   expect(legs[1]).toMatchObject({ state: 'failed', cause: { code: 'io-error', errno: 'EIO' } });
@@ -49,29 +56,29 @@ it('reports the unreadable sectors that a scrub has rewritten', async () => {
   const leg = await createFaultyLeg(sandbox.dir, 'bad', 'pread', 8);
   await startDaemon(sandbox.dir);
   ok('create', 'data', '--mirror', 'good.img', leg.path, '--cache', 'none', '--size', '64K');
-  ok('wait', 'data', '--in-sync');
+  await sandbox.call('wait', { name: 'data' });
   runSync(sandbox.dir, 'qemu-io', '-f', 'raw', '-c', 'write -P 7 0 64k', sandbox.exportUri('data'));
   leg.injectFault();
   expect(ok('scrub', 'data')).toContain('128 unreadable sectors, 128 of them repaired');
-  expect(status().conditions).toMatchObject([{ code: 'leg-repaired', leg: leg.path }]);
+  expect((await status()).conditions).toMatchObject([{ code: 'leg-repaired', leg: leg.path }]);
 });
 
 it('finishes a rebuild without checksums after the printed command has given up a bad sector', async () => {
   runSync(sandbox.dir, 'truncate', '-s', '2M', 'a.img');
   const leg = await serveWithBadSector(sandbox.path('a.img'), 100);
-  const daemon = await startDaemon(sandbox.dir);
+  await startDaemon(sandbox.dir);
   ok('create', 'data', '--mirror', leg.uri, '--size', '1M', '--checksums', 'off');
   const qemuIo = (command: string) =>
     runSync(sandbox.dir, 'qemu-io', '-f', 'raw', '-c', command, sandbox.exportUri('data')).code;
   expect(qemuIo('write -P 7 0 1M')).toBe(0);
   leg.damage();
   ok('leg', 'add', 'data', 'b.img', '--create');
-  await daemon.waitUntil(() => status().badBlocks.length > 0);
-  expect(status().conditions.flatMap(({ command }) => command ?? [])).toEqual([
+  await waitUntil(({ badBlocks }) => badBlocks.length > 0);
+  expect((await status()).conditions.flatMap(({ command }) => command ?? [])).toEqual([
     'dmio zero-bad-blocks data',
   ]);
   ok('zero-bad-blocks', 'data');
-  ok('wait', 'data', '--in-sync');
+  await sandbox.call('wait', { name: 'data' });
   expect([qemuIo('read -P 7 0 50k'), qemuIo('read -P 0 50k 512')]).toEqual([0, 0]);
 });
 
@@ -83,8 +90,8 @@ it('treats a leg that returns EIO for every read at startup as missing', async (
   expect(await daemon.stop()).toBe(0);
   leg.injectFault();
   await startDaemon(sandbox.dir);
-  expect(status().legs.map(({ state }) => state)).toEqual(['in-sync', 'missing']);
-  expect(status().legs[1]?.reason).toContain('returned an I/O error');
+  expect((await status()).legs.map(({ state }) => state)).toEqual(['in-sync', 'missing']);
+  expect((await status()).legs[1]?.reason).toContain('returned an I/O error');
 });
 
 describe('a leg on a full filesystem', () => {
@@ -100,11 +107,11 @@ describe('a leg on a full filesystem', () => {
     );
     const write = ['-f', 'raw', '-c', 'write -P 7 0 32M', '-c', 'read -P 7 0 32M'];
     expect(runSync(sandbox.dir, 'qemu-io', ...write, sandbox.exportUri('data')).code).toBe(0);
-    expect(status().legs[1]).toMatchObject({
+    expect((await status()).legs[1]).toMatchObject({
       state: 'failed',
       cause: { code: 'io-error', errno: 'ENOSPC' },
     });
-    expect(status().legs[0]?.state).toBe('in-sync');
+    expect((await status()).legs[0]?.state).toBe('in-sync');
   });
 });
 
@@ -122,7 +129,10 @@ describeOnEachEngine((engine) => {
       expect(qemuIo('write 0 4k')).toBe(0);
       leg.injectFault('ENOSPC');
       expect(qemuIo('write 0 4k', command)).toBe(0);
-      expect(status().legs[1]).toMatchObject({ state: 'failed', cause: { errno: 'ENOSPC' } });
+      expect((await status()).legs[1]).toMatchObject({
+        state: 'failed',
+        cause: { errno: 'ENOSPC' },
+      });
     },
   );
 });
@@ -148,10 +158,12 @@ it('still reports a flush that failed on all legs after the daemon is killed and
   // The new daemon reopens the leg files, so the kernel no longer reports the earlier writeback
   // error. The next flush must still fail, which is possible only if the first daemon stored that
   // error on disk.
-  await startDaemon(sandbox.dir);
+  await startWithoutAutoReAdd();
   expect(writeAndFlush()).toBe(1);
   // The repair may have failed one leg before the kill.
-  ok('wait', 'data', '--in-sync');
+  for (const { leg, state } of (await status()).legs)
+    if (!isActiveState(state)) sandbox.reAddLeg('data', leg);
+  await sandbox.call('wait', { name: 'data' });
   expect(writeAndFlush()).toBe(0);
 });
 
@@ -164,11 +176,12 @@ it('keeps the snapshots if the last leg fails writes at startup, and loads them 
   await daemon.stop('SIGKILL');
   rmSync(sandbox.path('gone.img'));
   leg.injectFault();
-  const next = await startDaemon(sandbox.dir);
-  await next.waitUntil(() => status().state === 'failed');
+  await startDaemon(sandbox.dir);
+  await waitUntil(({ state }) => state === 'failed');
   leg.clearFault();
-  await next.waitUntil(() => status().snapshots !== null && status().state === 'degraded');
-  expect(status().snapshots?.count).toBe(1);
+  // This waits for the test of the legs that a failed mirror makes by itself after 30 seconds.
+  await waitUntil(({ snapshots, state }) => snapshots !== null && state === 'degraded');
+  expect((await status()).snapshots?.count).toBe(1);
   const read = runSync(sandbox.dir, 'nbdcopy', sandbox.exportUri('data@mon'), 'null:');
   expect([read.code, read.stderr]).toEqual([0, '']);
 });
@@ -179,5 +192,5 @@ it('fails to set a safety option that no superblock can store', async () => {
   ok('create', 'data', '--mirror', leg.path, '--cache', 'none', '--size', '4M', '--assume-clean');
   leg.injectFault();
   expect(dmio(sandbox.dir, 'set', 'data', '--no-exclusive').code).toBe(1);
-  expect(status().options.exclusive).toBe(true);
+  expect((await status()).options.exclusive).toBe(true);
 });

@@ -8,10 +8,12 @@ import { spawn } from 'node:child_process';
 import {
   chmodSync,
   closeSync,
+  existsSync,
   mkdirSync,
   openSync,
   readdirSync,
   readFileSync,
+  readSync,
   writeSync,
 } from 'node:fs';
 import { dirname } from 'node:path';
@@ -73,7 +75,7 @@ async function attach(): Promise<readonly [string, string]> {
     runSync(sandbox.dir, 'umount', '-l', 'fuse');
     fuse.kill();
   });
-  await pollUntil(() => runSync(sandbox.dir, 'mountpoint', '-q', 'fuse').code === 0);
+  await pollUntil(() => existsSync(sandbox.path('fuse/nbd')));
   const addLoop = (offsetMib: number, sizeMib: number): string => {
     const range = ['-o', `${offsetMib}M`, '--sizelimit', `${sizeMib}M`];
     const file = sandbox.path('fuse/nbd');
@@ -115,14 +117,15 @@ async function commitBatch(): Promise<void> {
 
 /** Overwrites 100 random blocks of the leg that hold data. */
 function corruptWrittenBlocks(leg: string): void {
-  const data = sandbox.readLegData(leg, SIZE);
-  const zeros = Buffer.alloc(BLOCK_BYTES);
+  const fd = openSync(sandbox.path(leg), 'r+');
+  const [block, zeros] = [Buffer.alloc(BLOCK_BYTES), Buffer.alloc(BLOCK_BYTES)];
   const offsets: number[] = [];
-  for (let offset = 0; offset < SIZE; offset += BLOCK_BYTES)
-    if (zeros.compare(data, offset, offset + BLOCK_BYTES) !== 0) offsets.push(offset);
+  for (let offset = 0; offset < SIZE; offset += BLOCK_BYTES) {
+    readSync(fd, block, 0, BLOCK_BYTES, offset);
+    if (!block.equals(zeros)) offsets.push(offset);
+  }
   expect(offsets.length).toBeGreaterThan(100);
   new Prng(SEED).shuffle(offsets);
-  const fd = openSync(sandbox.path(leg), 'r+');
   for (const offset of offsets.slice(0, 100))
     writeSync(fd, Buffer.alloc(BLOCK_BYTES, 'rot'), 0, BLOCK_BYTES, offset);
   closeSync(fd);
@@ -161,11 +164,11 @@ describe('PostgreSQL on ext4 and SQLite on XFS', () => {
         await daemon.stop('SIGKILL');
         daemon = await startDaemon(sandbox.dir);
         sandbox.ok('leg', 'replace', 'data', 'b.img', 'c.img', '--create');
-        await pollUntil(() => sandbox.getStatus('data').legs.every(({ index }) => index !== 1));
+        await sandbox.waitForStatus('data', ({ legs }) => legs.every(({ index }) => index !== 1));
       };
       await Promise.all([runLoad(), disturb().finally(() => (load.isWanted = false))]);
       await unmount();
-      await pollUntil(() => sandbox.getStatus('data').checksumCoverage === 1);
+      await sandbox.waitForStatus('data', ({ checksumCoverage }) => checksumCoverage === 1);
 
       corruptWrittenBlocks('a.img');
       await mount(loops);

@@ -52,8 +52,8 @@ function buildNbdkitArgs(
   return [
     'eval',
     `get_size=echo ${sizeMib}M`,
-    `pread=dd if=${file} skip=$4 count=$3 iflag=skip_bytes,count_bytes status=none`,
-    `pwrite=dd of=${file} seek=$4 oflag=seek_bytes conv=notrunc status=none`,
+    `pread=dd if=${file} bs=64K skip=$4 count=$3 iflag=skip_bytes,count_bytes status=none`,
+    `pwrite=dd of=${file} bs=64K seek=$4 oflag=seek_bytes conv=notrunc status=none`,
     'can_write=exit 0',
     'can_flush=exit 0',
     `flush=[ ! -e ${trigger} ] || { echo $(cat ${trigger}) broken >&2; exit 1; }`,

@@ -3,9 +3,12 @@
 import { closeSync, mkdirSync, openSync, readSync } from 'node:fs';
 import { resolve, join } from 'node:path';
 
+import { call } from '../../../cli/client/connection.ts';
+import type { CommandArgs, CommandName, CommandResults } from '../../../core/control/commands.ts';
 import type { DeviceStatus, StatusReport } from '../../../core/control/status.ts';
 import { isLegNotReady } from './leg-not-ready.ts';
 import { dmio } from './programs.ts';
+import { pollUntil } from '../util/poll.ts';
 import { createTempDir } from '../util/temp-dir.ts';
 
 /** Only catches hangs, so it is generous enough for a busy machine. */
@@ -73,6 +76,26 @@ export class Sandbox {
     const { devices } = JSON.parse(this.ok('status', name, '--json')) as StatusReport;
     expect(devices).toHaveLength(1);
     return devices[0] as DeviceStatus;
+  }
+
+  /** Sends a command to the daemon, without the cost of a `dmio` process. Paths must be absolute. */
+  call<C extends CommandName>(command: C, args: CommandArgs<C>): Promise<CommandResults[C]> {
+    return call(this.path('control.sock'), command, args);
+  }
+
+  /** Like `getStatus`, but without the cost of a `dmio` process. */
+  async queryStatus(name: string): Promise<DeviceStatus> {
+    const { devices } = await this.call('status', { name });
+    expect(devices).toHaveLength(1);
+    return devices[0] as DeviceStatus;
+  }
+
+  /** Polls the status of the device `name` until `isReady` accepts it. */
+  async waitForStatus(name: string, isReady: (device: DeviceStatus) => boolean): Promise<void> {
+    await pollUntil(async () => isReady(await this.queryStatus(name)), {
+      description: String(isReady),
+      intervalMs: 50,
+    });
   }
 
   /** Returns the NBD URI of the device `name` on the daemon in the current test's directory. */
