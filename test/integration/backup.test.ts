@@ -17,8 +17,6 @@ import {
 } from 'node:fs';
 import { join } from 'node:path';
 
-import { call } from '../../cli/client/connection.ts';
-import type { CommandArgs, CommandName } from '../../core/control/commands.ts';
 import { needs } from '../support/capabilities.ts';
 import {
   backUpHere,
@@ -26,30 +24,33 @@ import {
   readWorkState,
   startSlowBackup,
 } from '../support/daemon/backups.ts';
-import { readExport, runQemuIo } from '../support/daemon/generations.ts';
+import { runQemuIo } from '../support/daemon/generations.ts';
 import { mountLoopFilesystem, mountSmallTmpfs } from '../support/process/faulty-leg.ts';
 import { dmio, startDaemon, startProgram } from '../support/process/programs.ts';
 import { runAsync, runOrThrow, runProgram } from '../support/process/run.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
+import { shareDaemon } from '../support/process/shared-daemon.ts';
 import { DMIO, pauseProcess, type TestProcess } from '../support/process/test-process.ts';
 import { pollUntil } from '../support/util/poll.ts';
 
 const MIB = 2 ** 20;
 const sandbox = new Sandbox();
-let daemon: TestProcess;
 
-const control = <C extends CommandName>(command: C, args: CommandArgs<C>) =>
-  call(sandbox.path('control.sock'), command, args);
 const io = (...commands: readonly string[]): Promise<void> => runQemuIo(sandbox, commands);
 const getLegs = (): string[] => [sandbox.path('a.img'), sandbox.path('b.img')];
 
 /** Creates "data" with the byte 1 in its first 4 MiB, and returns a path for its backups. */
-async function createMirror(sizeMib = 16, storeMib = 16): Promise<string> {
-  daemon = await startDaemon(sandbox.dir);
+async function addMirror(sizeMib = 16, storeMib = 16): Promise<string> {
   const sizes = { sizeBytes: sizeMib * MIB, snapshotSpaceBytes: storeMib * MIB };
-  await control('create', { name: 'data', mirror: getLegs(), ...sizes });
+  await sandbox.call('create', { name: 'data', mirror: getLegs(), ...sizes });
   await io('write -q -P 1 0 4M');
   return sandbox.path('backups');
+}
+
+/** Like `addMirror`, for a test that needs no daemon of its own. */
+async function createMirror(sizeMib?: number, storeMib?: number): Promise<string> {
+  await shareDaemon(sandbox.dir);
+  return addMirror(sizeMib, storeMib);
 }
 
 /** Changes a block without changing the modification time, as a failing disk would. */
@@ -60,7 +61,7 @@ function corrupt(image: string): void {
 }
 
 async function countSnapshots(): Promise<number | undefined> {
-  return (await control('status', {})).devices[0]?.snapshots?.count;
+  return (await sandbox.call('status', {})).devices[0]?.snapshots?.count;
 }
 
 /** Returns how much this process has written to files and sockets. */
@@ -69,7 +70,9 @@ function countWrittenBytes(): number {
 }
 
 async function expectCurrent(image: string): Promise<void> {
-  expect(readFileSync(image).equals(await readExport(sandbox, 'data'))).toBe(true);
+  expect(statSync(image).size).toBe((await sandbox.queryStatus('data')).sizeBytes);
+  const formats = ['-f', 'raw', '-F', 'raw'];
+  await runOrThrow('qemu-img', ['compare', ...formats, image, sandbox.exportUri('data')]);
 }
 
 const readError = ({ stderr }: TestProcess): unknown =>
@@ -82,7 +85,7 @@ it('leaves no snapshot after SIGKILL, refuses a concurrent run, and resumes', as
   expect(await countSnapshots()).toBe(1);
   await running.stop('SIGKILL');
   await pollUntil(async () => (await countSnapshots()) === 0);
-  expect(sandbox.getStatus('data').conditions).toMatchObject([{ code: 'job-failed' }]);
+  expect((await sandbox.queryStatus('data')).conditions).toMatchObject([{ code: 'job-failed' }]);
   expect(listImages(directory)).toEqual([]);
   const doneBytes = readWorkState(directory)?.ranges[0]?.endBytes ?? 0;
   const report = await backUpHere(sandbox, directory);
@@ -91,7 +94,8 @@ it('leaves no snapshot after SIGKILL, refuses a concurrent run, and resumes', as
 });
 
 it('reports a lost connection, and leaves no snapshot after a kill of the daemon', async () => {
-  const running = await startSlowBackup(sandbox, await createMirror());
+  const daemon = await startDaemon(sandbox.dir);
+  const running = await startSlowBackup(sandbox, await addMirror());
   await daemon.stop('SIGKILL');
   expect(await running.exited).toBe(1);
   const message = expect.stringMatching(/lost the connection.*next run resumes/) as string;
@@ -117,9 +121,9 @@ it('serves writes while the backup is stopped, and resumes after its snapshot wa
 it('does not keep fragments of a snapshot that the legs have forgotten', async () => {
   const directory = await createMirror();
   await backUpHere(sandbox, directory, { keep: 1 });
-  await control('remove', { name: 'data' });
+  await sandbox.call('remove', { name: 'data' });
   for (const leg of getLegs()) copyFileSync(leg, `${leg}.old`);
-  await control('assemble', { legs: getLegs() });
+  await sandbox.call('assemble', { legs: getLegs() });
   await io('write -q -P 2 1M 1M');
   await (await startSlowBackup(sandbox, directory)).stop('SIGKILL');
   // Imitate a kill before the first progress was saved, when only `copyingId` reveals the writes.
@@ -127,39 +131,31 @@ it('does not keep fragments of a snapshot that the legs have forgotten', async (
   const work = JSON.parse(readFileSync(file, 'utf8')) as { state: { ranges: unknown[] } };
   work.state.ranges.shift();
   writeFileSync(file, JSON.stringify(work));
-  await control('remove', { name: 'data', force: true });
-  await control('assemble', { legs: getLegs().map((leg) => `${leg}.old`), force: true });
+  await sandbox.call('remove', { name: 'data', force: true });
+  await sandbox.call('assemble', { legs: getLegs().map((leg) => `${leg}.old`), force: true });
   await io('read -q -P 1 1M 1M');
   await expectCurrent((await backUpHere(sandbox, directory)).image);
 });
 
-it('reads at most 2% of a 10 GiB device after 1% has changed', async () => {
-  const directory = await createMirror(10240);
+it('reads at most 2% of a 5 GiB device after 1% has changed', async () => {
+  const directory = await createMirror(5120);
   // A full backup has to read more than 2%.
-  await io('write -q -P 1 0 128M');
+  await io('write -q -P 1 0 64M');
   await backUpHere(sandbox, directory);
-  await io(...Array.from({ length: 103 }, (_, i) => `write -q -P 2 ${130 + i * 98}M 1M`));
+  await io(...Array.from({ length: 52 }, (_, i) => `write -q -P 2 ${66 + i * 98}M 1M`));
   const countReadBytes = async (): Promise<number> =>
-    ((await control('stats', { name: 'data' })).devices[0]?.legs ?? []).reduce(
+    ((await sandbox.call('stats', { name: 'data' })).devices[0]?.legs ?? []).reduce(
       (sum, leg) => sum + leg.io.read.bytes,
       0,
     );
   const before = await countReadBytes();
   const { readBytes, image } = await backUpHere(sandbox, directory);
-  expect(readBytes).toBe(103 * MIB);
+  expect(readBytes).toBe(52 * MIB);
   const legBytes = (await countReadBytes()) - before;
   expect(legBytes).toBeGreaterThanOrEqual(readBytes);
-  expect(legBytes).toBeLessThanOrEqual(0.02 * 10240 * MIB);
-  expect(statSync(image).blocks * 512).toBeLessThan(240 * MIB);
-  await runOrThrow('qemu-img', [
-    'compare',
-    '-f',
-    'raw',
-    '-F',
-    'raw',
-    image,
-    sandbox.exportUri('data'),
-  ]);
+  expect(legBytes).toBeLessThanOrEqual(0.02 * 5120 * MIB);
+  expect(statSync(image).blocks * 512).toBeLessThan(120 * MIB);
+  await expectCurrent(image);
 });
 
 describe('on a separate filesystem', () => {
@@ -175,7 +171,9 @@ describe('on a separate filesystem', () => {
     runProgram('umount', mount);
     await expect(backUp()).rejects.toThrow('not mounted');
     expect(listImages(directory)).toEqual([]);
-    expect((await control('status', {})).devices[0]?.transfers?.[0]?.error).toMatch('not mounted');
+    expect((await sandbox.call('status', {})).devices[0]?.transfers?.[0]?.error).toMatch(
+      'not mounted',
+    );
     runProgram('mount', '-t', 'tmpfs', 'tmpfs', mount);
     await backUp();
     runProgram('umount', mount);
@@ -265,7 +263,7 @@ describe('on a separate filesystem', () => {
   it('creates no device on a filesystem that is too small for a restore or a replica', async () => {
     const directory = await createMirror();
     await io('write -q -P 2 0 8M');
-    await control('snapshot-create', { name: 'data', snapshot: 'mon' });
+    await sandbox.call('snapshot-create', { name: 'data', snapshot: 'mon' });
     const { image } = await backUpHere(sandbox, directory);
     const mount = mountSmallTmpfs(sandbox.dir, 14);
     const legs = ['c.img', 'd.img'].map((leg) => join(mount, leg));
@@ -303,7 +301,7 @@ describe('on a separate filesystem', () => {
     ];
     const run = startProgram(sandbox.dir, DMIO, '--control', 'control.sock', ...args);
     await pollUntil(async () =>
-      (await control('status', {})).devices.some(
+      (await sandbox.call('status', {})).devices.some(
         ({ name, snapshots }) => name === 'new' && snapshots?.pending,
       ),
     );
@@ -313,7 +311,7 @@ describe('on a separate filesystem', () => {
       expect.stringContaining('has been removed'),
     ]);
     expect(readdirSync(mount)).toEqual(['filler']);
-    expect((await control('status', {})).devices).toHaveLength(1);
+    expect((await sandbox.call('status', {})).devices).toHaveLength(1);
   });
 
   it('does not reuse an expired image that is attached to a loop device', async () => {
@@ -341,7 +339,8 @@ describe('on a separate filesystem', () => {
   });
 
   it('does not count an image whose damage was found while the daemon was stopped', async () => {
-    const directory = await createMirror();
+    const daemon = await startDaemon(sandbox.dir);
+    const directory = await addMirror();
     const { image } = JSON.parse(sandbox.ok('--json', 'backup', 'data', directory)) as {
       image: string;
     };

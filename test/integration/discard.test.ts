@@ -4,13 +4,13 @@
 import { readFileSync, statSync, writeFileSync } from 'node:fs';
 import { basename, join } from 'node:path';
 
-import type { DeviceStatus } from '../../core/control/status.ts';
+import { call } from '../../cli/client/connection.ts';
 import { needs } from '../support/capabilities.ts';
 import { mountExport } from '../support/process/faulty-leg.ts';
 import { createNbdkit, type ServerProcess } from '../support/process/nbd-servers.ts';
-import { DAEMON_ARGS, describeOnEachEngine, dmio, isReady } from '../support/process/programs.ts';
-import { startProgram } from '../support/process/programs.ts';
+import { describeOnEachEngine, dmio } from '../support/process/programs.ts';
 import { runProgram, runSync } from '../support/process/run.ts';
+import { shareDaemon } from '../support/process/shared-daemon.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
 
 needs('loop devices', 'mounts');
@@ -84,7 +84,7 @@ function expectDmio(...args: readonly string[]): string {
   return result.stdout;
 }
 
-/** Starts a daemon, and creates the mirror "data" on `disks`. */
+/** Creates the mirror "data" on `disks`, in a daemon with the given engine. */
 async function createMirror(
   engine: string,
   disks: readonly Disk[],
@@ -97,12 +97,11 @@ async function createMirror(
       runProgram('mount', '--bind', join(dir, 'zero'), limit);
       mounts.push(limit);
     }
-  const daemon = startProgram(dir, ...DAEMON_ARGS, '--engine', engine);
-  await daemon.waitUntil(() => isReady(daemon));
+  await shareDaemon(dir, '--engine', engine);
   const legs = disks.map(({ path }) => path);
   const layout = ['--size', `${DATA_BYTES}`, '--snapshot-space', '0'];
   expectDmio('create', 'data', '--mirror', ...legs, '--force', ...layout, ...options);
-  expectDmio('wait', 'data', '--in-sync');
+  await call(join(dir, 'control.sock'), 'wait', { name: 'data' });
 }
 
 function expectIo(...commands: readonly string[]): void {
@@ -111,13 +110,9 @@ function expectIo(...commands: readonly string[]): void {
   expect(result).toMatchObject({ code: 0 });
 }
 
-function readStatus(): DeviceStatus | undefined {
-  return (JSON.parse(expectDmio('status', 'data', '--json')) as { devices: DeviceStatus[] })
-    .devices[0];
-}
-
-function listMissingDiscards(): unknown {
-  return readStatus()?.legs.map(({ noDiscards }) => noDiscards);
+async function listMissingDiscards(): Promise<unknown> {
+  const { devices } = await call(join(dir, 'control.sock'), 'status', { name: 'data' });
+  return devices[0]?.legs.map(({ noDiscards }) => noDiscards);
 }
 
 function getAllocatedBytes({ image }: Disk): number {
@@ -151,7 +146,7 @@ describeOnEachEngine((engine) => {
     expectIo(`write -P 7 0 ${DATA_BYTES}`, 'discard 1536 10M');
     for (const disk of disks) expect(getAllocatedBytes(disk)).toBeLessThan(DISK_BYTES - 9 * MIB);
     expectZerosOnlyIn(disks, 1536, 1536 + 10 * MIB);
-    expect(listMissingDiscards()).toEqual([undefined, undefined]);
+    expect(await listMissingDiscards()).toEqual([undefined, undefined]);
     const discardedSectors = disks.map(readDiscardedSectors);
     expectIo('discard 1M 8M');
     expect(disks.map(readDiscardedSectors)).toEqual(discardedSectors);
@@ -174,7 +169,7 @@ describeOnEachEngine((engine) => {
     expectIo(`write -P 7 0 ${DATA_BYTES}`, 'discard 0 4M', 'write -z -u 5M 2M');
     expectZerosOnlyIn(disks, 5 * MIB, 7 * MIB);
     expect(readDiscardedSectors(ssd)).toBe(discardedSectors);
-    expect(listMissingDiscards()).toEqual(['other-leg', 'unsupported']);
+    expect(await listMissingDiscards()).toEqual(['other-leg', 'unsupported']);
     expect(expectDmio('status', 'data')).toMatch(
       /gets no discards because of another leg\n.*gets no discards\n/,
     );
@@ -195,10 +190,10 @@ describeOnEachEngine((engine) => {
       for (const { image } of disks)
         writeFileSync(image, Buffer.alloc(DISK_BYTES, 7), { flag: 'r+' });
       await createMirror(engine, disks, '--assume-clean');
-      expect(listMissingDiscards()).toEqual([undefined, undefined]);
+      expect(await listMissingDiscards()).toEqual([undefined, undefined]);
       expectIo('discard 512 10M');
       expectZerosOnlyIn(disks, 512, 512 + 10 * MIB, 0);
-      expect(listMissingDiscards()).toEqual(['other-leg', 'unsupported']);
+      expect(await listMissingDiscards()).toEqual(['other-leg', 'unsupported']);
       expectIo('discard 11M 1M');
       expectZerosOnlyIn(disks, 512, 512 + 10 * MIB, 0);
     });
@@ -207,5 +202,5 @@ describeOnEachEngine((engine) => {
 
 it('does not rely on a read through the page cache', async () => {
   await createMirror('auto', [createSsd('a'), createSsd('b')], '--cache', 'writeback');
-  expect(listMissingDiscards()).toEqual(['unsupported', 'unsupported']);
+  expect(await listMissingDiscards()).toEqual(['unsupported', 'unsupported']);
 });

@@ -7,9 +7,7 @@
 import { rmSync, statfsSync, statSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { call } from '../../cli/client/connection.ts';
 import { Prng } from '../support/util/prng.ts';
-import type { CommandArgs, CommandName } from '../../core/control/commands.ts';
 import { COMMAND } from '../../core/nbd/proto.ts';
 import { needs } from '../support/capabilities.ts';
 import { SEED } from '../support/long-run.ts';
@@ -19,6 +17,7 @@ import { mountSmallTmpfs } from '../support/process/faulty-leg.ts';
 import { startDaemon } from '../support/process/programs.ts';
 import { runAsync } from '../support/process/run.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
+import { shareDaemon } from '../support/process/shared-daemon.ts';
 import { pollUntil } from '../support/util/poll.ts';
 
 const MIB = 2 ** 20;
@@ -27,8 +26,6 @@ const QUEUE_DEPTH = 8;
 const prng = new Prng(SEED);
 const sandbox = new Sandbox();
 
-const control = <C extends CommandName>(command: C, args: CommandArgs<C>) =>
-  call(sandbox.path('control.sock'), command, args);
 const connect = (name: string): Promise<RawClient> =>
   RawClient.open({ kind: 'unix', path: sandbox.path('nbd.sock') }, name);
 
@@ -135,15 +132,15 @@ async function fillDevice(value: number, mib: number): Promise<void> {
 async function createMirror(sizeBytes: number, storeBytes?: number, dir = sandbox.dir) {
   const mirror = ['a.img', 'b.img'].map((leg) => join(dir, leg));
   const store = storeBytes && { snapshotSpaceBytes: storeBytes, chunkSizeBytes: BLOCK };
-  await control('create', { name: 'data', mirror, sizeBytes, ...store });
+  await sandbox.call('create', { name: 'data', mirror, sizeBytes, ...store });
 }
 
 it('no pair of 100 group snapshots has a later write without an earlier one', async () => {
-  await startDaemon(sandbox.dir);
+  await shareDaemon(sandbox.dir);
   const names = ['first', 'second'];
   for (const name of names) {
     const mirror = [`${name}-a.img`, `${name}-b.img`].map((leg) => sandbox.path(leg));
-    await control('create', { name, mirror, sizeBytes: MIB, snapshotSpaceBytes: 4 * MIB });
+    await sandbox.call('create', { name, mirror, sizeBytes: MIB, snapshotSpaceBytes: 4 * MIB });
   }
   const clients = await Promise.all(names.map(connect));
   const counter = { value: 0, isRunning: true };
@@ -163,8 +160,8 @@ it('no pair of 100 group snapshots has a later write without an earlier one', as
     const members = names.map((name) => ({ name, snapshot: `s${i}` }));
     // A snapshot that is in progress delays one device, so that the two eras begin far apart.
     await Promise.all([
-      control('snapshot-create', { name: prng.pick(names), bookmark: true }),
-      control('snapshot-create-group', { members }),
+      sandbox.call('snapshot-create', { name: prng.pick(names), bookmark: true }),
+      sandbox.call('snapshot-create-group', { members }),
     ]);
   }
   counter.isRunning = false;
@@ -182,7 +179,7 @@ it('no pair of 100 group snapshots has a later write without an earlier one', as
 
 it(`each of 100 snapshots contains every write acknowledged before it and none sent after it (seed ${SEED})`, async () => {
   const blocks = 256;
-  await startDaemon(sandbox.dir);
+  await shareDaemon(sandbox.dir);
   await createMirror(blocks * BLOCK);
   const workload = new Workload(blocks);
   await workload.start();
@@ -190,23 +187,28 @@ it(`each of 100 snapshots contains every write acknowledged before it and none s
   for (let i = 0; i < 100; i += 1) {
     await workload.waitForWrites(10);
     const min = workload.acknowledged.slice();
-    await control('snapshot-create', { name: 'data', snapshot: `s${i}` });
+    await sandbox.call('snapshot-create', { name: 'data', snapshot: `s${i}` });
     bounds.push({ min, max: workload.sent.slice() });
     // The first snapshot has added a small store under the same traffic.
-    if (i === 0) await control('resize', { name: 'data', snapshotSpaceBytes: 104 * MIB });
+    if (i === 0) await sandbox.call('resize', { name: 'data', snapshotSpaceBytes: 104 * MIB });
   }
   let previous: number[] | null = null;
   for (const [i, { min, max }] of bounds.entries()) {
     const tags = await readTags(`data@s${i}`, blocks);
     expect({ i, wrong: findViolations(tags, min, max) }).toEqual({ i, wrong: [] });
     if (previous !== null) {
-      const diff = await control('snapshot-diff', { name: 'data', from: `s${i - 1}`, to: `s${i}` });
+      const diff = await sandbox.call('snapshot-diff', {
+        name: 'data',
+        from: `s${i - 1}`,
+        to: `s${i}`,
+      });
       const changed = new Set(diff.ranges.flatMap((r) => listBlocks(r.offsetBytes, r.lengthBytes)));
       expect(findDifferences(previous, tags).filter((block) => !changed.has(block))).toEqual([]);
     }
     previous = tags;
+    // Soon every block has been copied, and further writes no longer concern any snapshot.
+    if (i === 10) await workload.stop();
   }
-  await workload.stop();
 });
 
 it(`keeps snapshots and misses no changed block across SIGKILL (seed ${SEED})`, async () => {
@@ -219,7 +221,7 @@ it(`keeps snapshots and misses no changed block across SIGKILL (seed ${SEED})`, 
   for (const name of ['bookmark1', 'snapshot1', 'bookmark2', 'snapshot2']) {
     const bookmark = name.startsWith('bookmark');
     images.set(name, await readTags('data', blocks));
-    await control('snapshot-create', { name: 'data', snapshot: name, bookmark });
+    await sandbox.call('snapshot-create', { name: 'data', snapshot: name, bookmark });
     await workload.start();
     await workload.waitForWrites(50 + prng.below(300));
     await daemon.stop('SIGKILL');
@@ -248,17 +250,17 @@ it(`starts with the old or the new size after SIGKILL during a growth (seed ${SE
   await workload.waitForWrites(500);
   await workload.stop();
   const image = await readTags('data', blocks);
-  await control('snapshot-create', { name: 'data', snapshot: 'mon' });
+  await sandbox.call('snapshot-create', { name: 'data', snapshot: 'mon' });
   // Each round kills the daemon at a later step: the file grows, the mirror grows, the layer grows.
   const hasMirrorGrown = async (regions: number | undefined): Promise<boolean> =>
-    (await control('status', {})).devices[0]?.regions?.total !== regions;
+    (await sandbox.call('status', {})).devices[0]?.regions?.total !== regions;
   for (const step of ['file', 'mirror', 'mirror']) {
     await workload.start();
     await workload.waitForWrites(100);
     const fileBytes = statSync(sandbox.path('a.img')).size;
-    const regions = (await control('status', {})).devices[0]?.regions?.total;
+    const regions = (await sandbox.call('status', {})).devices[0]?.regions?.total;
     const request = { name: 'data', sizeBytes: sizeBytes + 2 * MIB };
-    const resized = control('resize', request).catch(() => null);
+    const resized = sandbox.call('resize', request).catch(() => null);
     const hasFileGrown = (): boolean => statSync(sandbox.path('a.img')).size > fileBytes;
     await pollUntil(step === 'file' ? hasFileGrown : () => hasMirrorGrown(regions), {
       intervalMs: 1,
@@ -266,10 +268,10 @@ it(`starts with the old or the new size after SIGKILL during a growth (seed ${SE
     await daemon.stop('SIGKILL');
     await Promise.all([resized, workload.stop()]);
     daemon = await startDaemon(sandbox.dir);
-    await control('wait', { name: 'data' });
-    expect([sizeBytes, request.sizeBytes]).toContain(sandbox.getStatus('data').sizeBytes);
-    ({ sizeBytes } = await control('resize', request));
-    await control('wait', { name: 'data' });
+    await sandbox.call('wait', { name: 'data' });
+    expect([sizeBytes, request.sizeBytes]).toContain((await sandbox.queryStatus('data')).sizeBytes);
+    ({ sizeBytes } = await sandbox.call('resize', request));
+    await sandbox.call('wait', { name: 'data' });
     const now = await readTags('data', sizeBytes / BLOCK);
     expect(findViolations(now, workload.acknowledged, workload.sent)).toEqual([]);
     expect(findDifferences(await readTags('data@mon', blocks), image)).toEqual([]);
@@ -282,36 +284,41 @@ describe('on a small filesystem', () => {
 
   it('refuses a store that fits only one leg, and changes nothing', async () => {
     const dir = mountSmallTmpfs(sandbox.dir, 24);
-    await startDaemon(sandbox.dir);
+    await shareDaemon(sandbox.dir);
     await createMirror(80 * MIB, undefined, dir);
     const { size } = statSync(join(dir, 'a.img'));
-    const refused = control('snapshot-create', { name: 'data' });
+    const refused = sandbox.call('snapshot-create', { name: 'data' });
     await expect(refused).rejects.toMatchObject({ code: 'no-space' });
     expect(statSync(join(dir, 'a.img')).size).toBe(size);
     expect(statfsSync(dir).bavail * statfsSync(dir).bsize).toBeGreaterThan(23 * MIB);
-    await control('resize', { name: 'data', snapshotSpaceBytes: 4 * MIB });
-    await control('snapshot-create', { name: 'data' });
+    await sandbox.call('resize', { name: 'data', snapshotSpaceBytes: 4 * MIB });
+    await sandbox.call('snapshot-create', { name: 'data' });
   });
 
   it('advises a smaller --snapshot-space only if that option was given', async () => {
     const dir = mountSmallTmpfs(sandbox.dir, 16);
-    await startDaemon(sandbox.dir);
+    await shareDaemon(sandbox.dir);
     await createMirror(MIB, 6 * MIB, dir);
-    await pollUntil(() => sandbox.getStatus('data').state === 'in-sync');
-    const growOrigin = control('resize', { name: 'data', sizeBytes: 64 * MIB });
+    await sandbox.waitForStatus('data', ({ state }) => state === 'in-sync');
+    const growOrigin = sandbox.call('resize', { name: 'data', sizeBytes: 64 * MIB });
     await expect(growOrigin).rejects.toThrow(/ENOSPC.*or grow the device by less$/);
-    const growStore = control('resize', { name: 'data', snapshotSpaceBytes: 64 * MIB });
+    const growStore = sandbox.call('resize', { name: 'data', snapshotSpaceBytes: 64 * MIB });
     await expect(growStore).rejects.toThrow(/ENOSPC.*or use a smaller --snapshot-space$/);
   });
 
   it('leaves a reserve when the store grows, and reports the snapshot that this costs', async () => {
     const dir = mountSmallTmpfs(sandbox.dir, 32);
-    await startDaemon(sandbox.dir);
+    await shareDaemon(sandbox.dir);
     await createMirror(8 * MIB, undefined, dir);
     await fillDevice(1, 8);
-    await control('snapshot-create', { name: 'data', snapshot: 'mon', label: 'daily', keep: 7 });
+    await sandbox.call('snapshot-create', {
+      name: 'data',
+      snapshot: 'mon',
+      label: 'daily',
+      keep: 7,
+    });
     await fillDevice(2, 8);
-    const { snapshots, state } = sandbox.getStatus('data');
+    const { snapshots, state } = await sandbox.queryStatus('data');
     expect(snapshots?.storeBytes).toBeGreaterThan(5 * MIB);
     expect([state === 'degraded', snapshots?.dropped]).toEqual([false, ['mon']]);
     expect(statfsSync(dir).bavail * statfsSync(dir).bsize).toBeGreaterThan(3 * MIB);
@@ -319,30 +326,35 @@ describe('on a small filesystem', () => {
 
   it('fails no write if the filesystem has no space for a discarded slot, and reports the loss', async () => {
     const dir = mountSmallTmpfs(sandbox.dir, 16);
-    await startDaemon(sandbox.dir);
+    await shareDaemon(sandbox.dir);
     await createMirror(MIB, 1.5 * MIB, dir);
     await fillDevice(1, 1);
-    await control('snapshot-create', { name: 'data', snapshot: 'mon' });
+    await sandbox.call('snapshot-create', { name: 'data', snapshot: 'mon' });
     await fillDevice(2, 1);
-    await control('snapshot-remove', { name: 'data', snapshot: 'mon' });
-    await control('snapshot-create', { name: 'data', snapshot: 'tue', label: 'daily', keep: 7 });
+    await sandbox.call('snapshot-remove', { name: 'data', snapshot: 'mon' });
+    await sandbox.call('snapshot-create', {
+      name: 'data',
+      snapshot: 'tue',
+      label: 'daily',
+      keep: 7,
+    });
     await runAsync(dir, 'dd', 'if=/dev/zero', 'of=filler', 'bs=4k');
     await fillDevice(3, 1);
-    const { snapshots, legs } = sandbox.getStatus('data');
+    const { snapshots, legs } = await sandbox.queryStatus('data');
     expect(snapshots?.dropped).toEqual(['tue']);
     // The resync after the failed copy can punch holes that leave space for a write to only one leg.
     // The other leg then has to fail, and returns when there is space again.
     rmSync(join(dir, 'filler'));
     for (const { leg } of legs.filter(({ state }) => state === 'failed'))
       sandbox.reAddLeg('data', leg);
-    await control('wait', { name: 'data' });
+    await sandbox.call('wait', { name: 'data' });
     for (const { leg } of legs)
       expect(sandbox.readLegData(leg, MIB).equals(Buffer.alloc(MIB, 3))).toBe(true);
   });
 
   it('preserves old data and removes snapshots when the filesystem is full', async () => {
     const dir = mountSmallTmpfs(sandbox.dir, 16);
-    await startDaemon(sandbox.dir);
+    await shareDaemon(sandbox.dir);
     await createMirror(MIB, 3 * MIB, dir);
     const workload = new Workload(256);
     await workload.start();
@@ -351,12 +363,15 @@ describe('on a small filesystem', () => {
     const image = await readTags('data', 256);
     await runAsync(dir, 'dd', 'if=/dev/zero', 'of=filler', 'bs=4k');
     expect(statfsSync(dir).bavail).toBe(0);
-    await control('snapshot-create', { name: 'data', snapshot: 'mon' });
+    await sandbox.call('snapshot-create', { name: 'data', snapshot: 'mon' });
     await workload.start();
     await workload.waitForWrites(500);
     await workload.stop();
     expect(await readTags('data@mon', 256)).toEqual(image);
-    await control('snapshot-remove', { name: 'data', snapshot: 'mon' });
-    expect(sandbox.getStatus('data')).toMatchObject({ state: 'in-sync', snapshots: { count: 0 } });
+    await sandbox.call('snapshot-remove', { name: 'data', snapshot: 'mon' });
+    expect(await sandbox.queryStatus('data')).toMatchObject({
+      state: 'in-sync',
+      snapshots: { count: 0 },
+    });
   });
 });
