@@ -4,7 +4,7 @@ import type { DeviceStatus } from '../../../core/control/status.ts';
 import { needs } from '../../support/capabilities.ts';
 import { IS_LONG_RUN } from '../../support/long-run.ts';
 import type { FaultyDisk } from '../../support/process/faulty-disk.ts';
-import { createTempDir } from '../../support/util/temp-dir.ts';
+import { pollUntil } from '../../support/util/poll.ts';
 import { Host, MIB, WRITTEN_MIBS } from './host.ts';
 
 needs('FUSE', 'loop devices', 'mounts');
@@ -42,7 +42,7 @@ const FAILURES: Readonly<Record<string, Failure>> = {
   'a bad sector': { loses: 'block', strike: (_, disk) => disk.damageSector(DAMAGED_OFFSET) },
   'a corrupt block': {
     loses: 'block',
-    strike: (_, disk) => void disk.content.write(disk.path, DAMAGED_OFFSET),
+    strike: (_, disk) => disk.overwrite(DAMAGED_OFFSET, Buffer.from(disk.path)),
   },
   'a full store': {
     async strike(host) {
@@ -159,7 +159,7 @@ const CASES = Object.entries(FAILURES).flatMap(([first, one], i) =>
 );
 
 async function withHost(run: (host: Host) => Promise<void>, createOptions?: string) {
-  const host = new Host(createTempDir());
+  const host = new Host();
   try {
     await host.setUp(IS_LONG_RUN ? 10 : 1, createOptions);
     await run(host);
@@ -224,7 +224,7 @@ describe('a rebuild from a disk with more damage than the bad block list can tak
       const state = { hasEnded: false };
       void waiting.finally(() => (state.hasEnded = true));
       // This saves the 30 seconds until the next automatic retry.
-      while (!state.hasEnded) await host.mustRun('dmio resync data');
+      await pollUntil(() => host.startResync().then(() => state.hasEnded), { intervalMs: 200 });
       expect(await waiting).toMatchObject({
         code: 1,
         stderr: expect.stringContaining('cannot finish') as string,
@@ -262,6 +262,8 @@ describe('a rebuild from a disk with more damage than the bad block list can tak
       await host.run('dmio resync data');
       await host.waitUntil(({ state, badBlocks }) => state === 'failed' && badBlocks.length === 0);
       source.recover();
+      // This saves the 30 seconds after which a failed mirror tests its legs anyway.
+      await host.startResync();
       await host.mustRun('dmio wait data --in-sync');
       await followAdvice(host);
       expect(host.transcript.join()).not.toContain('zero-bad-blocks');
