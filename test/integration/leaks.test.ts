@@ -7,20 +7,32 @@ import { COMMAND } from '../../core/nbd/proto.ts';
 import { needs } from '../support/capabilities.ts';
 import { encodeRequest } from '../support/nbd/messages.ts';
 import { RawClient } from '../support/nbd/raw-client.ts';
-import { DAEMON_ARGS, isReady, startProgram } from '../support/process/programs.ts';
+import {
+  DAEMON_ARGS,
+  isReady,
+  startProgram,
+  startWithWrapper,
+} from '../support/process/programs.ts';
 import { runProgram } from '../support/process/run.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 
 const MIB = 2 ** 20;
 /** One-time costs, such as buffers and compiled code, still grow during these cycles. */
-const WARM_UP_CYCLES = 60;
-const CYCLES = 60;
+const WARM_UP_CYCLES = 15;
+/** The distance between the two measurements. */
+const CYCLES = 40;
+const CYCLES_PER_MEASUREMENT = 5;
+/** glibc would otherwise raise this threshold and keep large buffers for reuse, which looks like a leak. */
+const FIXED_MMAP_THRESHOLD = ['env', 'MALLOC_MMAP_THRESHOLD_=131072'];
 /** V8 would otherwise enlarge its young generation during the measurement, which looks like a leak. */
 const FIXED_YOUNG_GENERATION = ['--min-semi-space-size=4', '--max-semi-space-size=4'];
-/** V8 alone collects the old generation too rarely for each part of the measurement to include a collection. */
-const FREQUENT_COLLECTIONS = [
+/** Makes SIGUSR2 collect the garbage of all threads, because V8 alone collects the old generation too rarely. */
+const COLLECTION_ON_SIGNAL = [
   '--expose-gc',
-  '--import=data:text/javascript,setInterval(gc,1000).unref()',
+  `--import=data:text/javascript,const channel = new BroadcastChannel('gc');
+    channel.onmessage = () => gc();
+    channel.unref();
+    process.on('SIGUSR2', () => { channel.postMessage(null); gc(); });`,
 ];
 
 const sandbox = new Sandbox();
@@ -67,27 +79,31 @@ async function runCycle(): Promise<void> {
 }
 
 it('uses no more memory, descriptors or threads after many mirrors and clients', async () => {
-  const daemon = startProgram(
+  const daemon = startWithWrapper(
+    FIXED_MMAP_THRESHOLD,
     sandbox.dir,
     ...FIXED_YOUNG_GENERATION,
-    ...FREQUENT_COLLECTIONS,
+    ...COLLECTION_ON_SIGNAL,
     ...DAEMON_ARGS,
   );
   const { pid } = await daemon.waitUntil(() => isReady(daemon));
   // A mirror that stays keeps the I/O thread alive, which would otherwise take its leaks with it.
   sandbox.ok('create', 'other', '--mirror', 'c.img', 'd.img', '--size', '1M');
   const samples: ReturnType<typeof measure>[] = [];
-  for (let cycle = -WARM_UP_CYCLES; cycle < CYCLES; cycle += 1) {
+  for (let cycle = -WARM_UP_CYCLES; cycle < CYCLES + CYCLES_PER_MEASUREMENT; cycle += 1) {
+    const isMeasured = cycle >= 0 && cycle % CYCLES < CYCLES_PER_MEASUREMENT;
+    if (isMeasured) daemon.signal('SIGUSR2');
     await runCycle();
-    if (cycle >= 0) samples.push(measure(pid));
+    if (isMeasured) samples.push(measure(pid));
   }
   // A leak raises the minimum, whereas garbage and connections that are still closing do not.
   const getGrowth = (key: keyof (typeof samples)[number]): number => {
     const values = samples.map((sample) => sample[key]);
-    return Math.min(...values.slice(-CYCLES / 3)) - Math.min(...values.slice(0, CYCLES / 3));
+    const early = values.splice(0, CYCLES_PER_MEASUREMENT);
+    return Math.min(...values) - Math.min(...early);
   };
-  expect(getGrowth('descriptors')).toBeLessThan(CYCLES / 10);
-  expect(getGrowth('threads')).toBeLessThan(CYCLES / 10);
+  expect(getGrowth('descriptors')).toBeLessThan(6);
+  expect(getGrowth('threads')).toBeLessThan(6);
   // A leak of one client's write in each cycle would add 40 MiB.
   expect(getGrowth('memoryMib')).toBeLessThan(25);
 });
@@ -102,7 +118,7 @@ describe('on blank disks', () => {
   it('needs little memory for the 500 MiB of zeros that a create reads from each disk', async () => {
     for (const file of [sandbox.path('a.img'), sandbox.path('b.img')]) {
       runProgram('truncate', '--size=600M', file);
-      disks.push(runProgram('losetup', '--find', '--show', file).trim());
+      disks.push(runProgram('losetup', '--find', '--show', '--direct-io=on', file).trim());
     }
     const daemon = startProgram(sandbox.dir, ...DAEMON_ARGS);
     const { pid } = await daemon.waitUntil(() => isReady(daemon));
