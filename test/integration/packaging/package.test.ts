@@ -4,6 +4,7 @@ import { existsSync, readFileSync, rmSync, statSync, truncateSync } from 'node:f
 import { join } from 'node:path';
 
 import { DpkgSandbox } from '../../support/process/dpkg-sandbox.ts';
+import { runProgram } from '../../support/process/run.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 
 const MONITOR = 'dmiod-monitor.service';
@@ -11,21 +12,29 @@ const MONITOR_LINK = `etc/systemd/system/multi-user.target.wants/${MONITOR}`;
 const RESTARTED = ['dmiod.service', MONITOR];
 
 const dir = createTempDir();
-let count = 0;
-let machine: DpkgSandbox;
+const [CURRENT, SAVED] = [join(dir, 'current'), join(dir, 'saved')];
+const machine = new DpkgSandbox(join(CURRENT, 'root'));
 
-beforeEach(() => {
-  machine = new DpkgSandbox(join(dir, String((count += 1))));
+beforeAll(() => {
   machine.install('1');
+  runProgram('cp', '-a', CURRENT, SAVED);
 });
 
-it('starts the daemon on install, also after a removal or purge', () => {
+// Each test starts with version 1 just installed.
+beforeEach(() => {
+  rmSync(CURRENT, { recursive: true });
+  runProgram('cp', '-a', SAVED, CURRENT);
+});
+
+it('starts the daemon and the monitor on install, also after a removal or purge', () => {
   expect(machine.isRunning).toBe(true);
+  expect(machine.takeStarts()).toContain(MONITOR);
   for (const action of ['--remove', '--purge']) {
     machine.dpkg(action, 'dmiod');
     expect(machine.isRunning).toBe(false);
     machine.install('1');
     expect(machine.isRunning).toBe(true);
+    expect(machine.takeStarts()).toContain(MONITOR);
   }
 });
 
@@ -66,13 +75,6 @@ it('does not restart the daemon with a rejected configuration when a failed upgr
   machine.takeStarts();
   expect(() => machine.dpkg('--install', file)).toThrow('unexpected end of file');
   expect(machine.takeStarts()).toEqual([]);
-});
-
-it('enables and starts the monitor, also on a reinstall', () => {
-  expect(machine.takeStarts()).toContain(MONITOR);
-  machine.dpkg('--remove', 'dmiod');
-  machine.install('1');
-  expect(machine.takeStarts()).toContain(MONITOR);
 });
 
 it('enables the monitor on an upgrade from 1.0.0-rc.3, but not after the administrator has disabled it', () => {

@@ -169,7 +169,7 @@ export class DpkgSandbox {
    * not be root.
    */
   dpkg(...args: readonly string[]): RunResult {
-    const forceArgs = ['--force-script-chrootless', '--force-not-root'];
+    const forceArgs = ['--force-script-chrootless', '--force-not-root', '--force-unsafe-io'];
     return this.runChecked('dpkg', `--root=${this.root}`, ...forceArgs, ...args);
   }
 
