@@ -7,6 +7,7 @@ import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts
 import { MoveHost } from '../support/process/move-hosts.ts';
 import { runAsync } from '../support/process/run.ts';
 import { pollUntil } from '../support/util/poll.ts';
+import { createTempDir } from '../support/util/temp-dir.ts';
 
 const fixture = useMoveFixture();
 const URI = 'nbd+unix:///data?socket=nbd.sock';
@@ -14,9 +15,14 @@ const URI = 'nbd+unix:///data?socket=nbd.sock';
 const LATER = "touch -d '5 minutes'";
 let host: MoveHost;
 
-async function sh(script: string): Promise<void> {
-  const { code, stdout, stderr } = await runAsync(host.dir, 'sh', '-ec', script);
+async function sh(script: string, dir = host.dir): Promise<void> {
+  const { code, stdout, stderr } = await runAsync(dir, 'sh', '-ec', script);
   expect(code === 0 ? '' : `${script}: ${stdout}${stderr}`).toBe('');
+}
+
+/** Checks that leg 1 is the same as the file `before`. Unlike cmp, qemu-img does not read holes. */
+function expectLegUnchanged(): Promise<void> {
+  return sh('[ $(stat -c %s 1) = $(stat -c %s before) ]; qemu-img compare -f raw -F raw 1 before');
 }
 
 /** Runs the command that the status prints. */
@@ -33,7 +39,7 @@ async function overwriteModifiedLeg(): Promise<void> {
   const findAdvice = async () =>
     (await host.status()).conditions.find(({ message }) => message.includes('was modified'));
   await pollUntil(async () => (await findAdvice()) !== undefined);
-  await sh('cmp 1 before');
+  await expectLegUnchanged();
   await host.ok((await findAdvice())?.command?.slice('dmio '.length) ?? '');
 }
 
@@ -47,12 +53,21 @@ describe.each([
   const mount = (file: string, mode: string): string =>
     `loop=$(losetup -f --show -o 8M ${file}); mount -o ${mode} $loop mnt; losetup -d $loop`;
 
-  /** Fills the mirror with an image of a filesystem that is unmounted, or that needs recovery. */
-  async function fill(image: 'clean' | 'crashed'): Promise<void> {
-    await sh(`mkdir mnt; truncate -s ${sizeMib}M fs; ${mkfs} fs; truncate -s ${SIZE} clean
+  /** Has the images `clean` and `crashed`, of a filesystem that is unmounted and of one that needs recovery. */
+  const images = createTempDir();
+
+  beforeAll(() =>
+    sh(
+      `mkdir mnt; truncate -s ${sizeMib}M fs; ${mkfs} fs; truncate -s ${SIZE} clean
       echo 16384 | sfdisk -q --no-tell-kernel --no-reread clean
       dd if=fs of=clean bs=1M seek=8 conv=sparse,notrunc status=none
-      ${mount('clean', 'rw')}; echo synced >mnt/file; sync mnt/file; cp clean crashed; umount mnt
+      ${mount('clean', 'rw')}; echo synced >mnt/file; sync mnt/file; cp clean crashed; umount mnt`,
+      images,
+    ),
+  );
+
+  async function fill(image: 'clean' | 'crashed'): Promise<void> {
+    await sh(`mkdir mnt; ln -s ${images}/${image} .
       nbdcopy --flush --destination-is-zero ${image} '${URI}'`);
   }
 
@@ -68,9 +83,9 @@ describe.each([
 
   async function expectContent(image: string): Promise<void> {
     await host.ok('wait data --in-sync');
-    await sh(
-      `nbdcopy '${URI}' served; for file in 1 2 served; do cmp -n ${SIZE} ${image} $file; done`,
-    );
+    const options = `driver=raw,size=${SIZE},file.filename`;
+    await sh(`nbdcopy '${URI}' served
+      for file in 1 2 served; do qemu-img compare --image-opts ${options}=${image} ${options}=$file; done`);
     await host.ok('status data --check');
   }
 
@@ -107,7 +122,7 @@ describe.each([
     await mountElsewhere(mkfs.includes('xfs') ? 'ro' : 'rw', '1', '2');
     await sh('cp 1 before');
     await host.start();
-    await sh('cmp 1 before');
+    await expectLegUnchanged();
     await adopt();
     await expectContent('before');
   });
