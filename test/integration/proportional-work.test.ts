@@ -3,7 +3,7 @@
 import { readdirSync, statSync, truncateSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
-import type { StatsReport } from '../../core/control/status.ts';
+import { call } from '../../cli/client/connection.ts';
 import { NbdClient } from '../../cli/local/transfer/nbd-client.ts';
 import { NbdSource, parseSourceUri } from '../../cli/local/transfer/nbd-source.ts';
 import { holdingState } from '../../cli/local/transfer/plan.ts';
@@ -28,7 +28,7 @@ async function runIo(host: MoveHost, ...commands: string[]): Promise<void> {
 }
 
 async function getLegStats(host: MoveHost) {
-  const { devices } = JSON.parse(await host.ok('--json stats data')) as StatsReport;
+  const { devices } = await call(host.control, 'stats', { name: 'data' });
   return devices.flatMap(({ legs }) => legs.map(({ io }) => io));
 }
 
@@ -37,7 +37,7 @@ async function expectLittleWork(host: MoveHost, ...commands: string[]): Promise<
   await runIo(host, 'discard 0 1G', 'write -P 7 20G 8M');
   for (const command of commands) {
     await host.ok(command);
-    await host.ok('wait data --in-sync');
+    await call(host.control, 'wait', { name: 'data' });
   }
   expect(await host.ok('scrub data')).not.toMatch(/mismatched/);
   const legs = await getLegStats(host);

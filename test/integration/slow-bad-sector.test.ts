@@ -13,10 +13,10 @@ import {
   start,
   status,
   waitForSync,
-  waitUntil,
 } from '../support/daemon/in-process.ts';
 import { serveWithBadSector } from '../support/process/bad-sector.ts';
 import { mountExport } from '../support/process/faulty-leg.ts';
+import { pollUntil } from '../support/util/poll.ts';
 
 needs('FUSE');
 
@@ -40,7 +40,7 @@ async function restartWithBadSector(...otherLegs: string[]): ReturnType<typeof s
 
 it('starts without the leg, and then re-adds and repairs it', async () => {
   const disk = await restartWithBadSector('b.img');
-  await waitUntil(() => !disk.isDamaged());
+  await pollUntil(() => !disk.isDamaged(), { intervalMs: 50 });
   await waitForSync();
   execFileSync('cmp', ['-n', '4M', path('a.img'), path('b.img')]);
   expect(await ok('events data')).not.toContain('modified');

@@ -154,11 +154,11 @@ print("consistent")`;
     expect(await nbdsh(server, server.uri(), code)).toBe('consistent');
   },
   FLUSH: async (server) => {
-    const before = server.requestCount('flush');
+    const before = await server.requestCount('flush');
     expect(await nbdsh(server, server.uri(), 'h.pwrite(b"x", 0); h.flush(); print("ok")')).toBe(
       'ok',
     );
-    expect(server.requestCount('flush')).toBe(before + 1);
+    expect(await server.requestCount('flush')).toBe(before + 1);
   },
   FUA: async (server) => {
     const code = `h.set_strict_mode(0)

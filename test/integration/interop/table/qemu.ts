@@ -149,9 +149,9 @@ export const QEMU: Column = {
   },
   'several connections (CAN_MULTI_CONN)': 'qemu opens one connection',
   FLUSH: async (server) => {
-    const before = server.requestCount('flush');
+    const before = await server.requestCount('flush');
     await expectIoSuccess(server, 'write -P 1 0 4k', 'flush');
-    expect(server.requestCount('flush')).toBeGreaterThan(before);
+    expect(await server.requestCount('flush')).toBeGreaterThan(before);
   },
   FUA: async (server) => {
     await expectIoSuccess(
@@ -163,9 +163,9 @@ export const QEMU: Column = {
   },
   TRIM: async (server) => {
     await server.writeStripes();
-    const before = server.requestCount('discard');
+    const before = await server.requestCount('discard');
     await expectIoSuccess(server, 'discard 1M 1M', 'read -P 0 1M 1M');
-    expect(server.requestCount('discard')).toBe(before + 1);
+    expect(await server.requestCount('discard')).toBe(before + 1);
     expect((await readMap(server, 'export=disk'))[0]).toMatchObject({
       start: 0,
       length: 3 * MIB,
@@ -174,11 +174,11 @@ export const QEMU: Column = {
   },
   'WRITE_ZEROES, NO_HOLE': async (server) => {
     await server.writeStripes();
-    const before = server.requestCount('zeroes');
+    const before = await server.requestCount('zeroes');
     // Zero one MiB with -u (may unmap) and another without. qemu sets NO_HOLE on the second
     // request, so only that MiB stays allocated.
     await expectIoSuccess(server, 'write -z -u 1M 1M', 'write -z 3M 1M', 'read -P 0 0 8M');
-    expect(server.requestCount('zeroes')).toBe(before + 2);
+    expect(await server.requestCount('zeroes')).toBe(before + 2);
     expect(await server.diskUsageKib('a.img')).toBeGreaterThanOrEqual(1024);
     expect(await server.diskUsageKib('a.img')).toBeLessThan(2048);
   },

@@ -5,6 +5,7 @@
 import { mkdirSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
+import { call } from '../../../../cli/client/connection.ts';
 import { TestCa } from '../../../support/nbd/certificates.ts';
 import { DAEMON_ARGS, dmio, isReady } from '../../../support/process/programs.ts';
 import { createSparseFile } from '../../../support/process/nbd-servers.ts';
@@ -17,6 +18,8 @@ export const SIZE = 64 * MIB;
 export const UNICODE_NAME = 'Größe ☂ 1';
 /** The sorted names of the exports that a client without TLS can list, which excludes `secret`. */
 export const LISTED_EXPORTS = ['disk', 'grow', 'ro', 'tracked', 'tracked@mon', UNICODE_NAME].sort();
+
+const CLEAR = `h.zero(${SIZE}, 0)`;
 
 export class InteropServer {
   readonly dir: string;
@@ -100,7 +103,7 @@ export class InteropServer {
 
   /** Zeroes and deallocates all of `disk`. */
   async clear(): Promise<void> {
-    await this.sh('nbdsh', '-u', this.uri(), '-c', `h.zero(${SIZE}, 0)`);
+    await this.sh('nbdsh', '-u', this.uri(), '-c', CLEAR);
   }
 
   /**
@@ -108,9 +111,8 @@ export class InteropServer {
    * "3".
    */
   async writeStripes(): Promise<void> {
-    await this.clear();
     const write = (at: number): string => `h.pwrite(b"${at}" * ${MIB}, ${at * MIB})`;
-    await this.sh('nbdsh', '-u', this.uri(), '-c', `${write(1)}\n${write(3)}`);
+    await this.sh('nbdsh', '-u', this.uri(), '-c', `${CLEAR}\n${write(1)}\n${write(3)}`);
   }
 
   /** Runs the `dmio` CLI against the daemon and returns its stdout. Throws if the command fails. */
@@ -124,11 +126,9 @@ export class InteropServer {
    * Returns the number of client requests of this type that `disk` has served, or -1 if the
    * statistics have no such counter.
    */
-  requestCount(op: 'flush' | 'discard' | 'zeroes'): number {
-    const { devices } = JSON.parse(this.dmio('stats', 'disk', '--json')) as {
-      devices: { io: Record<string, { requests: number }> }[];
-    };
-    return devices[0]?.io[op]?.requests ?? -1;
+  async requestCount(op: 'flush' | 'discard' | 'zeroes'): Promise<number> {
+    const { devices } = await call(this.path('control.sock'), 'stats', { name: 'disk' });
+    return devices[0]?.io[op].requests ?? -1;
   }
 
   /** Returns the space allocated to a file, in KiB. */
