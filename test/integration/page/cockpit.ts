@@ -12,14 +12,25 @@ import { CHILD_ENV } from '../../support/process/run.ts';
 import { TestProcess } from '../../support/process/test-process.ts';
 import { pollUntil } from '../../support/util/poll.ts';
 
-/** A running cockpit-ws server and a headless browser. */
+/** Starts a headless browser, which several Cockpits can use in turn. The caller must close it. */
+export function launchBrowser(): Promise<Browser> {
+  return puppeteer.launch({
+    executablePath: '/usr/bin/chromium',
+    timeout: 0,
+    // Chromium's sandbox does not work as root. Emulating a GPU costs more than drawing without one.
+    args: ['--no-sandbox', '--disable-dev-shm-usage', '--disable-gpu'],
+  });
+}
+
+/** A running cockpit-ws server and its windows in a browser. */
 export class Cockpit {
-  readonly browser: Browser;
   /**
    * The uncaught exceptions, console errors and requests to other hosts of all pages. The console
    * errors include missing files and violations of Cockpit's content security policy.
    */
   readonly problems: string[] = [];
+  private readonly browser: Browser;
+  private readonly pages: Page[] = [];
   private readonly server: TestProcess;
   private readonly address: string;
 
@@ -30,11 +41,11 @@ export class Cockpit {
   }
 
   /**
-   * Starts Cockpit on a free loopback port without a login, waits until it responds, and launches
-   * the browser. The page talks to the daemon whose control socket is control.sock in `dir`. Links
-   * the built page into `dir`/share, where Cockpit finds it.
+   * Starts Cockpit on a free loopback port without a login, and waits until it responds. The page
+   * talks to the daemon whose control socket is control.sock in `dir`. Links the built page into
+   * `dir`/share, where Cockpit finds it.
    */
-  static async start(dir: string): Promise<Cockpit> {
+  static async start(dir: string, browser: Browser): Promise<Cockpit> {
     const port = await findFreePort();
     const packages = join(dir, 'share/cockpit');
     mkdirSync(packages, { recursive: true });
@@ -63,12 +74,6 @@ export class Cockpit {
         () => false,
       );
     await pollUntil(isServing, { intervalMs: 20 });
-    const browser = await puppeteer.launch({
-      executablePath: '/usr/bin/chromium',
-      timeout: 0,
-      // Chromium's sandbox does not work as root.
-      args: ['--no-sandbox', '--disable-dev-shm-usage'],
-    });
     return new Cockpit(browser, server, `${origin}/cockpit/@localhost/dmiod/index.html`);
   }
 
@@ -77,6 +82,7 @@ export class Cockpit {
    */
   async open(device = ''): Promise<Page> {
     const page = await this.browser.newPage({ type: 'window' });
+    this.pages.push(page);
     // Rely on the test's own timeout, because the machine may be busy.
     page.setDefaultTimeout(0);
     page.on('pageerror', (error) => this.problems.push(String(error)));
@@ -98,7 +104,7 @@ export class Cockpit {
   }
 
   async stop(): Promise<void> {
-    await this.browser.close();
+    for (const page of this.pages) await page.close();
     await this.server.stop();
   }
 }

@@ -5,6 +5,8 @@ export const SUBMIT = '[role=dialog] button[type=submit]';
 /** The checkbox with which the user confirms that a leg may be overwritten. */
 export const OVERWRITE = '#dialog-overwrite';
 const ERROR = '[role=dialog] [role=alert]';
+/** By default, Puppeteer checks a condition in every animation frame, which keeps the browser busy. */
+export const POLLING = { polling: 50 } as const;
 
 /**
  * Waits for an element and clicks it. Use this instead of `page.click`, which clicks coordinates and
@@ -43,7 +45,7 @@ async function submitAndWait(page: Page): Promise<string | null> {
     (button, error) =>
       document.querySelector(button) === null ||
       document.querySelector(`body:has(${error}) ${button}:not([aria-disabled=true])`) !== null,
-    {},
+    POLLING,
     SUBMIT,
     ERROR,
   );
@@ -66,7 +68,7 @@ export async function submitRefused(page: Page): Promise<string> {
 export async function waitForText(page: Page, selector: string, text: string): Promise<void> {
   await page.waitForFunction(
     (where, what) => document.querySelector(where)?.textContent.includes(what),
-    {},
+    POLLING,
     selector,
     text,
   );

@@ -7,18 +7,18 @@
 import { execFileSync } from 'node:child_process';
 import { chmodSync, mkdirSync, readFileSync, truncateSync, writeFileSync } from 'node:fs';
 import { createRequire } from 'node:module';
-import type { Page } from 'puppeteer-core';
+import type { Browser, Page } from 'puppeteer-core';
 
 import { VISIBLE_OPTIONS } from '../../../core/control/options.ts';
-import { call } from '../../../cli/client/connection.ts';
 import { needs } from '../../support/capabilities.ts';
 import { createFaultyLeg } from '../../support/process/faulty-leg.ts';
-import { Cockpit } from './cockpit.ts';
+import { Cockpit, launchBrowser } from './cockpit.ts';
 import {
   click,
   fill,
   openDialog,
   OVERWRITE,
+  POLLING,
   submit,
   SUBMIT,
   submitRefused,
@@ -36,6 +36,12 @@ needs('FUSE', 'loop devices', 'mounts');
 const RED = ':is(.pf-m-danger, [data-severity=danger])';
 
 const sandbox = new Sandbox();
+let browser: Browser;
+beforeAll(async () => {
+  browser = await launchBrowser();
+});
+afterAll(() => browser.close());
+
 let cockpit: Cockpit | null = null;
 /** The commands that release a test's loop devices and mounts. They run in reverse order. */
 const cleanups: [string, ...string[]][] = [];
@@ -48,11 +54,11 @@ afterEach(async () => {
 });
 
 /**
- * Opens the page in a new window, with the details of `device` if given. Starts Cockpit and the
- * browser on a test's first call.
+ * Opens the page in a new window, with the details of `device` if given. Starts Cockpit on a
+ * test's first call.
  */
 async function open(device = ''): Promise<Page> {
-  cockpit ??= await Cockpit.start(sandbox.dir);
+  cockpit ??= await Cockpit.start(sandbox.dir, browser);
   return cockpit.open(device);
 }
 
@@ -62,7 +68,7 @@ interface PageGlobals {
    * The times at which the page sent a request to the daemon, in seconds on the browser's clock.
    */
   readonly requestTimes: number[];
-  /** The region map at each animation frame. An `x` marks a part that is out of sync. */
+  /** The region map after each change of the page. An `x` marks a part that is out of sync. */
   readonly maps: string[];
   readonly axe: {
     run(): Promise<{ violations: readonly { id: string; nodes: readonly { html: string }[] }[] }>;
@@ -140,7 +146,7 @@ async function expectLessThan(limit: number, measure: () => Promise<number>): Pr
 
 it('shows a leg failure under load promptly, replaces the leg from a dialog, and shows the resync', async () => {
   const leg = await createFaultyLeg(sandbox.dir, 'bad', 'pwrite', 64);
-  const daemon = await startDaemon(sandbox.dir);
+  await startDaemon(sandbox.dir);
   const legs = ['--mirror', 'good.img', leg.path, '--size', '64M', '--assume-clean'];
   sandbox.ok('create', 'data', ...legs, '--region-size', '64K');
   // Fill the device, because a resync of holes would finish too quickly to observe.
@@ -152,8 +158,9 @@ it('shows a leg failure under load promptly, replaces the leg from a dialog, and
     sandbox.exportUri('data'),
     '--size=64M',
     '--iodepth=4',
+    '--rate_iops=200',
   );
-  await daemon.waitUntil(() => sandbox.getStatus('data').connections > 0);
+  await sandbox.waitForStatus('data', ({ connections }) => connections > 0);
 
   // The failure must appear within 2 seconds. A busy machine makes the clock unreliable, so count
   // polls instead: the page must show the failure by the reply to its next poll, which is a second
@@ -169,7 +176,7 @@ it('shows a leg failure under load promptly, replaces the leg from a dialog, and
     return { after };
   }, `[data-leg='${leg.path}'][data-state=failed]`);
   leg.injectFault();
-  await daemon.waitUntil(() => sandbox.getStatus('data').state === 'degraded');
+  await sandbox.waitForStatus('data', ({ state }) => state === 'degraded');
   const before = (await getRequestTimes(page)).length;
   expect(await shown.evaluate(({ after }) => after)).toBeLessThanOrEqual(before + 1);
   const statusText = await page.$eval('[role=status]', ({ textContent }) => textContent);
@@ -183,8 +190,9 @@ it('shows a leg failure under load promptly, replaces the leg from a dialog, and
     Object.assign(globalThis, { maps });
     const sampleMap = (): void => {
       maps.push(document.querySelector('[data-map]')?.getAttribute('data-map') ?? '');
-      requestAnimationFrame(sampleMap);
     };
+    const changes = { subtree: true, childList: true, attributes: true };
+    new MutationObserver(sampleMap).observe(document, changes);
     sampleMap();
   });
   // Slow the resync down so that its progress is visible.
@@ -200,7 +208,7 @@ it('shows a leg failure under load promptly, replaces the leg from a dialog, and
   await page.waitForFunction(() => {
     const { maps } = globalThis as unknown as PageGlobals;
     return new Set(maps.map((map) => map.split('x').length)).size > 3;
-  });
+  }, POLLING);
   sandbox.ok('resync', 'data', '--max-rate', '1G');
   await page.waitForSelector(`[data-device=data][data-state=in-sync]`);
   expect(await page.$$(`[data-leg='${leg.path}']`)).toEqual([]);
@@ -208,6 +216,7 @@ it('shows a leg failure under load promptly, replaces the leg from a dialog, and
   expect(new Set(await clients.stop())).toEqual(new Set([0]));
   await page.waitForFunction(
     () => !/x/.test(document.querySelector('[data-map]')?.getAttribute('data-map') ?? 'x'),
+    POLLING,
   );
   expect(minInterval(await getRequestTimes(page))).toBeLessThan(1.5);
 });
@@ -238,16 +247,16 @@ it('creates a mirror, takes a snapshot, replaces a failed leg and rolls back, by
   await submit(page);
   await page.waitForSelector('[data-device][data-state=in-sync]');
   expect(await page.$eval('[data-device] h2', ({ textContent }) => textContent)).toBe(name);
-  expect(sandbox.getStatus(name)).toMatchObject({
+  expect(await sandbox.queryStatus(name)).toMatchObject({
     sizeBytes: 16 * 2 ** 20,
     legs: [{ leg: first }, { leg: second }],
     options: { checksums: 'on' },
     snapshots: { storeBytes: 8 * 2 ** 20 },
   });
 
+  const uri = (await sandbox.queryStatus(name)).uri ?? '';
   const qemuIo = (command: string) =>
-    runSync(sandbox.dir, 'qemu-io', '-f', 'raw', '-c', command, sandbox.getStatus(name).uri ?? '')
-      .code;
+    runSync(sandbox.dir, 'qemu-io', '-f', 'raw', '-c', command, uri).code;
   expect(qemuIo('write -P 1 0 1M')).toBe(0);
   await openDialog(page, `Create snapshot: ${name}`);
   await fill(page, 'name', 'mon');
@@ -273,7 +282,7 @@ it('creates a mirror, takes a snapshot, replaces a failed leg and rolls back, by
   await click(page, OVERWRITE);
   await submit(page);
   await page.waitForSelector(`[data-leg='${second}']`, { hidden: true });
-  expect(sandbox.getStatus(name)).toMatchObject({
+  expect(await sandbox.queryStatus(name)).toMatchObject({
     state: 'in-sync',
     legs: [{ leg: first }, { leg: spare }],
   });
@@ -285,7 +294,7 @@ it('creates a mirror, takes a snapshot, replaces a failed leg and rolls back, by
   expect(qemuIo('read -P 1 0 1M')).toBe(0);
   await openDialog(page, 'Remove: mon');
   await submit(page);
-  expect(sandbox.getStatus(name).snapshots).toMatchObject({ count: 0, bookmarks: 1 });
+  expect((await sandbox.queryStatus(name)).snapshots).toMatchObject({ count: 0, bookmarks: 1 });
   await page.waitForSelector('[data-snapshot=mon][data-kind=bookmark]');
 
   // `dmio resize` succeeds if the size stays the same, but the dialog must not suggest growth.
@@ -294,7 +303,7 @@ it('creates a mirror, takes a snapshot, replaces a failed leg and rolls back, by
   expect(await submitRefused(page)).toContain('unchanged at 16 MiB');
   await fill(page, 'size', '+1M');
   await submit(page);
-  expect(sandbox.getStatus(name).sizeBytes).toBe(17 * 2 ** 20);
+  expect((await sandbox.queryStatus(name)).sizeBytes).toBe(17 * 2 ** 20);
 });
 
 it('mirrors existing data, changes options, shows the last backup, and is not red during a planned replacement', async () => {
@@ -334,7 +343,7 @@ it('mirrors existing data, changes options, shows the last backup, and is not re
   await submit(page);
   await page.waitForSelector('[data-device=data][data-state=in-sync]');
   expect(sandbox.readLegData(target, content.length).equals(content)).toBe(true);
-  const { options } = sandbox.getStatus('data');
+  const { options } = await sandbox.queryStatus('data');
   expect(options).toMatchObject({ checksums: 'off', preallocate: true });
 
   await openDialog(page, 'Change options: data');
@@ -352,7 +361,7 @@ it('mirrors existing data, changes options, shows the last backup, and is not re
   await click(page, '#field-verifyReads');
   await page.select('#field-onPeerLoss', 'wait-for-fence');
   await submit(page);
-  expect(sandbox.getStatus('data').options).toEqual({
+  expect((await sandbox.queryStatus('data')).options).toEqual({
     ...options,
     legTimeout: [`${target}=7`],
     resyncMaxRate: 1024,
@@ -386,7 +395,10 @@ it('mirrors existing data, changes options, shows the last backup, and is not re
     });
   });
   await recordRequests(page);
-  await page.waitForFunction(() => (globalThis as unknown as PageGlobals).requestTimes.length > 0);
+  await page.waitForFunction(
+    () => (globalThis as unknown as PageGlobals).requestTimes.length > 0,
+    POLLING,
+  );
   daemon.signal('SIGSTOP');
   await waitForText(page, '[role=status]', 'no reply within 10 seconds');
   await page.waitForSelector('[data-device]', { hidden: true });
@@ -420,7 +432,7 @@ it('offers the unused disks, has buttons for the suggested commands, stops a scr
   await page.select('#field-legs-1', b);
   await submit(page);
   await page.waitForSelector('[data-device=data][data-state=in-sync]');
-  expect(sandbox.getStatus('data').legs).toMatchObject([{ leg: a }, { leg: b }]);
+  expect((await sandbox.queryStatus('data')).legs).toMatchObject([{ leg: a }, { leg: b }]);
 
   sandbox.ok('leg', 'fail', 'data', b);
   await page.waitForSelector('[data-device=data][data-state=degraded]');
@@ -435,11 +447,11 @@ it('offers the unused disks, has buttons for the suggested commands, stops a scr
   await submit(page);
   await openDialog(page, 'Stop scrub: data');
   await submit(page);
-  await pollUntil(() => sandbox.getStatus('data').scrub?.state === 'stopped');
+  await sandbox.waitForStatus('data', ({ scrub }) => scrub?.state === 'stopped');
 
   await openDialog(page, `Remove: ${b}`);
   await submit(page);
-  expect(sandbox.getStatus('data').legs).toMatchObject([{ leg: a }]);
+  expect((await sandbox.queryStatus('data')).legs).toMatchObject([{ leg: a }]);
   await page.waitForSelector(`[role=status] [aria-label='Add a leg: data']`);
   await openDialog(page, 'Remove: data');
   await submit(page);
@@ -522,11 +534,10 @@ it('renders 200 devices with little CPU', async () => {
   await startDaemon(sandbox.dir);
   for (let i = 0; i < 200; i += 1) {
     const mirror = [sandbox.path(`a${i}.img`), sandbox.path(`b${i}.img`)];
-    const args = { name: `d${i}`, mirror, sizeBytes: 2 ** 16 };
-    await call(sandbox.path('control.sock'), 'create', args);
+    await sandbox.call('create', { name: `d${i}`, mirror, sizeBytes: 2 ** 16 });
   }
   await pollUntil(() => sandbox.ok('status').startsWith('All devices are HEALTHY: 200 mirrors'), {
-    intervalMs: 100,
+    intervalMs: 1000,
   });
   const page = await open();
   // Rendering all devices must take less than one second of CPU time.

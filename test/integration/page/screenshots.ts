@@ -10,7 +10,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { ROOT } from '../../support/root.ts';
 import { DMIO, DMIOD } from '../../support/process/test-process.ts';
 import { pollUntil } from '../../support/util/poll.ts';
-import { Cockpit } from './cockpit.ts';
+import { Cockpit, launchBrowser } from './cockpit.ts';
 import { fill, openDialog } from './dialogs.ts';
 
 /** The screenshot shows this path, so it is not a temporary directory with a random name. */
@@ -57,7 +57,8 @@ try {
   dmio('backup data backup');
   dmio('resync data --max-rate 20M');
   dmio('leg replace data b.img new.img --create');
-  const cockpit = await Cockpit.start(DEMO_DIR);
+  const browser = await launchBrowser();
+  const cockpit = await Cockpit.start(DEMO_DIR, browser);
   const page = await cockpit.open('data');
   await page.setViewport({ width: 1120, height: 1560 });
   await page.waitForSelector('.uplot');
@@ -80,6 +81,7 @@ try {
   await sleep(1000);
   await page.screenshot({ path: join(ROOT, 'docs/tasks/cockpit-create.png') });
   await cockpit.stop();
+  await browser.close();
   load.kill();
 } finally {
   daemon.kill();
