@@ -1,27 +1,21 @@
 // Tests `dmio failover` and the right to write (core/handover/rights.ts), with real daemons.
 import assert from 'node:assert/strict';
-import { join } from 'node:path';
 
 import { call } from '../../cli/client/connection.ts';
 import { COMMAND } from '../../core/nbd/proto.ts';
 import { encodeRequest } from '../support/nbd/messages.ts';
 import { WriteOracle } from '../support/nbd/tagged-writer.ts';
 import { RawClient } from '../support/nbd/raw-client.ts';
-import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
-import {
-  MoveHost,
-  startPair,
-  waitForProgress,
-  waitForServer,
-} from '../support/process/move-hosts.ts';
+import { type MoveHost, waitForProgress, waitForServer } from '../support/process/move-hosts.ts';
 import { getPeerAddress } from '../support/process/peers.ts';
 import { QemuIo } from '../support/process/qemu-io.ts';
 import { runOrThrow } from '../support/process/run.ts';
+import { SharedHosts } from '../support/process/shared-hosts.ts';
 import { pauseProcess } from '../support/process/test-process.ts';
 import { pollUntil } from '../support/util/poll.ts';
 
 const EXCLUSIVE = '--size 16M --exclusive';
-const fixture = useMoveFixture();
+const fixture = new SharedHosts();
 const guests: QemuIo[] = [];
 afterEach(() => Promise.all(guests.splice(0).map((guest) => guest.kill())));
 
@@ -34,8 +28,8 @@ async function startGuest({ socket }: MoveHost, byte: number, name = 'data'): Pr
 }
 
 async function addThirdHost(): Promise<MoveHost> {
-  const c = await new MoveHost(join(fixture.dir, 'c'), HOST_OPTIONS).start();
-  await c.ok('create data --forward a');
+  const c = await fixture.add('c');
+  await c.forward();
   return c;
 }
 
@@ -46,13 +40,16 @@ async function listUnreadBytes({ name }: MoveHost): Promise<number[]> {
   return lines.split('\n').map((line) => parseInt(line, 10));
 }
 
-const listCodes = async (host: MoveHost): Promise<string[]> =>
-  (await host.status()).conditions.map(({ code }) => code);
+/** Tolerates errors, because the status can fail while a forwarder replaces the mirror. */
+function waitUntilForwarding(host: MoveHost): Promise<void> {
+  const getRole = async () => (await host.status().catch(() => null))?.role;
+  return pollUntil(async () => (await getRole()) === 'forward', { intervalMs: 100 });
+}
 
 it('continues volumes of both roles without a host that hangs', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
-  await b.ok('create other --on a b --size 16M');
-  await b.ok('wait other --in-sync');
+  const [a, b] = await fixture.startPair(EXCLUSIVE);
+  await b.createVolume('other', 16);
+  await b.waitForSync('other');
   const oracle = new WriteOracle(2 ** 20);
   const writer = await b.startWriter(oracle);
   const staleGuest = await startGuest(a, 1, 'other');
@@ -72,13 +69,13 @@ it('continues volumes of both roles without a host that hangs', async () => {
   a.daemon?.signal('SIGCONT');
   expect(await staleGuest.run('write -P 3 0 4k')).not.toContain('wrote');
   expect((await b.read('other'))[0]).toBe(2);
-  await pollUntil(async () => (await a.status().catch(() => null))?.role === 'forward');
+  await waitUntilForwarding(a);
   await waitForServer([a, b]);
   expect(oracle.findViolations(await a.read())).toEqual([]);
 });
 
 it('never lets the clients of a lost host write again, and admits new ones once they have left', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, '--size 16M --no-exclusive');
+  const [a, b] = await fixture.startPair('--size 16M --no-exclusive');
   const staleGuest = await startGuest(b, 1);
   await b.kill();
   const report = await a.ok('failover b');
@@ -86,7 +83,9 @@ it('never lets the clients of a lost host write again, and admits new ones once 
   await (await startGuest(a, 2)).close();
   await b.start();
   await waitForServer([a, b]);
-  await pollUntil(async () => (await listCodes(b)).includes('writers-revoked'));
+  await b.waitForStatus(({ conditions }) =>
+    conditions.some(({ code }) => code === 'writers-revoked'),
+  );
   expect((await b.dmio('move data')).stderr).toContain('before it was declared lost');
   await expect(QemuIo.open(b.socket, 'data')).rejects.toThrow('Permission denied');
 
@@ -105,8 +104,8 @@ it('never lets the clients of a lost host write again, and admits new ones once 
 });
 
 it('changes nothing while the named host answers, and assemble takes nothing from that host', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
-  const writer = await b.startWriter(new WriteOracle(2 ** 20));
+  const [a, b] = await fixture.startPair(EXCLUSIVE);
+  const writer = await b.startLightWriter();
   const before = await a.status();
   for (const [host, line, code] of [
     [b, 'failover a', 5],
@@ -122,10 +121,10 @@ it('changes nothing while the named host answers, and assemble takes nothing fro
 });
 
 it('refuses a volume whose remaining leg is outdated, and continues the others', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
+  const [a, b] = await fixture.startPair(EXCLUSIVE);
   for (const name of ['good', 'stale']) {
-    await b.ok(`create ${name} --on a b --size 16M`);
-    await b.ok(`wait ${name} --in-sync`);
+    await b.createVolume(name, 16);
+    await b.waitForSync(name);
   }
   await a.ok(`leg fail data ${b.leg}`);
   await b.ok('leg fail stale peer://b/stale.leg');
@@ -144,7 +143,7 @@ it('refuses a volume whose remaining leg is outdated, and continues the others',
 it.each(['serving', 'forwarding'])(
   'refuses a second failover to the former %s host, which has missed writes without knowing that',
   async (role) => {
-    const pair = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
+    const pair = await fixture.startPair(EXCLUSIVE);
     const [stale, fresh] = role === 'serving' ? pair : [pair[1], pair[0]];
     await (await startGuest(stale, 1)).close();
     await stale.kill();
@@ -168,13 +167,13 @@ it.each(['serving', 'forwarding'])(
 it.each(['serving', 'forwarding'])(
   'accepts a failover on a %s host that has met the lost one since its boot, also after a restart of its daemon',
   async (role) => {
-    const pair = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
+    const pair = await fixture.startPair(EXCLUSIVE);
     const [survivor, lost] = role === 'serving' ? pair : [pair[1], pair[0]];
     await survivor.kill();
     await survivor.boot();
     await (await startGuest(survivor, 1)).close();
     // An idle mirror may not have noticed the boot, so only the write makes its status meaningful.
-    await (await waitForServer(pair)).ok('wait data --in-sync');
+    await (await waitForServer(pair)).waitForSync();
     await Promise.all([lost.kill(), survivor.kill()]);
     await survivor.start();
     expect((await survivor.dmio(`failover ${lost.name}`)).stdout).toContain('data: continues');
@@ -183,9 +182,9 @@ it.each(['serving', 'forwarding'])(
 );
 
 it('reports a volume of which only a leg remains, with the command that starts it', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
-  await a.ok('create other --on a b --size 16M');
-  await a.ok('wait other --in-sync');
+  const [a, b] = await fixture.startPair(EXCLUSIVE);
+  await a.createVolume('other', 16);
+  await a.waitForSync('other');
   await b.ok('remove other');
   await a.kill();
   const { code, stdout } = await b.dmio('failover a');
@@ -196,13 +195,13 @@ it('reports a volume of which only a leg remains, with the command that starts i
 });
 
 it('keeps the writer of a third host through a move and a failover', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
+  const [a, b] = await fixture.startPair(EXCLUSIVE);
   const c = await addThirdHost();
   const oracle = new WriteOracle(2 ** 20);
   const writer = await c.startWriter(oracle);
   await b.ok('move data');
   await waitForProgress(writer);
-  await b.ok('wait data --in-sync');
+  await b.waitForSync();
   await b.kill();
   expect(await c.ok('failover b')).toContain('continues on a');
   await expect(QemuIo.open(a.socket, 'data')).rejects.toThrow('Permission denied');
@@ -212,26 +211,28 @@ it('keeps the writer of a third host through a move and a failover', async () =>
 });
 
 it('resends a request to the new server if the lost host returns and cannot execute it', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, '--size 16M --no-exclusive');
+  const [a, b] = await fixture.startPair('--size 16M --no-exclusive');
   const c = await addThirdHost();
   const guest = await startGuest(c, 1);
   // With this contact, b learns that c has the right to write, and will keep it although c is silent.
   expect((await b.read())[0]).toBe(1);
   pauseProcess(a.daemon?.pid ?? assert.fail());
   const write = guest.run('write -P 2 0 4k');
-  await pollUntil(async () => (await listUnreadBytes(a)).some((bytes) => bytes > 4096));
+  await pollUntil(async () => (await listUnreadBytes(a)).some((bytes) => bytes > 4096), {
+    intervalMs: 50,
+  });
   // Host c must still use its connection to a when that host returns and answers the write.
   pauseProcess(c.daemon?.pid ?? assert.fail());
   await b.ok('failover a');
   a.daemon?.signal('SIGCONT');
-  await pollUntil(async () => (await a.status().catch(() => null))?.role === 'forward');
+  await waitUntilForwarding(a);
   c.daemon?.signal('SIGCONT');
   expect(await write).toContain('wrote');
   expect((await b.read())[0]).toBe(2);
 });
 
 it('lets a host that was down during a failover find the new server', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
+  const [a, b] = await fixture.startPair(EXCLUSIVE);
   const c = await addThirdHost();
   await Promise.all([a.kill(), c.kill()]);
   expect(await b.ok('failover a')).toContain('c does not answer either');
@@ -241,7 +242,7 @@ it('lets a host that was down during a failover find the new server', async () =
 });
 
 it('forgets a forwarder only if its host does not answer', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
+  const [a, b] = await fixture.startPair(EXCLUSIVE);
   await startGuest(b, 1);
   const forget = async () =>
     (await call(a.control, 'clients', { name: 'data', action: 'forget' })).forgotten;
@@ -254,7 +255,7 @@ it('forgets a forwarder only if its host does not answer', async () => {
 });
 
 it('admits one further writer in total, on whichever host it comes', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
+  const [a, b] = await fixture.startPair(EXCLUSIVE);
   await startGuest(b, 1);
   for (const [first, second] of [
     [b, a],
@@ -269,12 +270,12 @@ it('admits one further writer in total, on whichever host it comes', async () =>
   await b.ok('clients data --admit-one');
   await (await startGuest(a, 3)).close();
   await b.ok('move data');
-  await pollUntil(async () => (await b.status()).expectedClients === undefined);
+  await b.waitForStatus(({ expectedClients }) => expectedClients === undefined);
   await expect(QemuIo.open(b.socket, 'data')).rejects.toThrow('Permission denied');
 });
 
 it('does not pass the right of a migrated guest on to the next client of its former host', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
+  const [a, b] = await fixture.startPair(EXCLUSIVE);
   const open = () => RawClient.open({ kind: 'unix', path: b.socket }, 'data');
   const source = await startGuest(b, 1);
   // The reader keeps the forwarder connected.
@@ -288,9 +289,9 @@ it('does not pass the right of a migrated guest on to the next client of its for
 });
 
 it('gives no write access to clients that keep trying while the mirror moves', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
+  const [a, b] = await fixture.startPair(EXCLUSIVE);
   const c = await addThirdHost();
-  const writer = await c.startWriter(new WriteOracle(2 ** 20));
+  const writer = await c.startLightWriter();
   const moving = new AbortController();
   const countWritable = async ({ socket }: MoveHost): Promise<number> => {
     let writable = 0;

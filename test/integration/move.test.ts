@@ -3,19 +3,15 @@
 import { mkdirSync, rmdirSync } from 'node:fs';
 import { join } from 'node:path';
 
+import { call } from '../../cli/client/connection.ts';
 import { WriteOracle } from '../support/nbd/tagged-writer.ts';
-import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
-import {
-  MoveHost,
-  SHARED_MIRROR,
-  startPair,
-  waitForProgress,
-} from '../support/process/move-hosts.ts';
+import { type MoveHost, SHARED_MIRROR, waitForProgress } from '../support/process/move-hosts.ts';
 import { QemuIo } from '../support/process/qemu-io.ts';
+import { SharedHosts } from '../support/process/shared-hosts.ts';
 import { pollUntil } from '../support/util/poll.ts';
 
 const MIB = 2 ** 20;
-const fixture = useMoveFixture();
+const fixture = new SharedHosts();
 
 /** Expects that a command exits with status 5, and returns its message. */
 async function refuse(host: MoveHost, line: string): Promise<string> {
@@ -25,7 +21,7 @@ async function refuse(host: MoveHost, line: string): Promise<string> {
 }
 
 it('moves a mirror there and back under the writes of both hosts, without a resync', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, SHARED_MIRROR);
+  const [a, b] = await fixture.startPair(SHARED_MIRROR);
   const guest = await QemuIo.open(b.socket, 'data');
   expect(await guest.run('write -P 7 0 4k')).toContain('wrote 4096');
   await a.ok('snapshot create data@before');
@@ -54,13 +50,13 @@ it('moves a mirror there and back under the writes of both hosts, without a resy
 });
 
 it('forwards only to a peer that serves a mirror of that name', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
+  const [a, b] = await fixture.startPair();
   expect(await b.status()).toMatchObject({
     target: 'forward',
     sizeBytes: 64 * MIB,
     forward: { uri: a.uri },
   });
-  const c = await new MoveHost(join(fixture.dir, 'c'), HOST_OPTIONS).start();
+  const c = await fixture.add('c');
   expect(await refuse(c, 'create data --forward b')).toContain('only forwards');
   await c.ok('remove disk');
   expect(await refuse(c, 'create disk --forward a')).toContain('not a writable mirror');
@@ -70,8 +66,8 @@ it('forwards only to a peer that serves a mirror of that name', async () => {
 });
 
 it('refuses a move that cannot succeed, and the source keeps serving', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
-  const writer = await b.startWriter(new WriteOracle(MIB));
+  const [a, b] = await fixture.startPair();
+  const writer = await b.startLightWriter();
   await a.ok('set data --on-peer-loss continue');
   expect(await refuse(b, 'move data')).toContain('--on-peer-loss wait-for-fence');
   await a.ok('set data --on-peer-loss wait-for-fence');
@@ -92,11 +88,7 @@ it('refuses a move that cannot succeed, and the source keeps serving', async () 
 });
 
 it('counts the clients of a forwarder, also for an exclusive device and its live migration', async () => {
-  const [a, b] = await startPair(
-    fixture.dir,
-    HOST_OPTIONS,
-    '--size 64M --snapshot-space 8M --exclusive',
-  );
+  const [a, b] = await fixture.startPair('--size 64M --snapshot-space 8M --exclusive');
   await a.ok('snapshot create data@x');
   await a.ok('snapshot rollback data@x');
   const source = await QemuIo.open(a.socket, 'data');
@@ -113,32 +105,34 @@ it('counts the clients of a forwarder, also for an exclusive device and its live
   expect(await b.ok('clients data')).toContain('expected');
   await source.kill();
   await a.start();
-  await pollUntil(async () => (await b.ok('clients data')).includes('has no clients'));
+  const list = () => call(b.control, 'clients', { name: 'data', action: 'list' });
+  await pollUntil(async () => (await list()).clients.length === 0, { intervalMs: 100 });
+  expect(await b.ok('clients data')).toContain('has no clients');
 });
 
 it('keeps the clients of a forwarder through a crash of the serving daemon, and through a failover', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
+  const [a, b] = await fixture.startPair();
   const oracle = new WriteOracle(MIB);
   const writer = await b.startWriter(oracle);
   await a.kill();
-  await pollUntil(async () => (await b.status()).cause?.code === 'no-serving-host');
+  await b.waitForStatus(({ cause }) => cause?.code === 'no-serving-host');
   await a.start();
   await waitForProgress(writer);
-  await a.ok('wait data --in-sync');
+  await a.waitForSync();
   await a.kill();
   expect((await b.dmio('move data')).stderr).toContain('dmio failover a');
   await b.ok('failover a');
   await waitForProgress(writer);
   await a.start();
-  await pollUntil(async () => (await a.status()).role === 'forward');
-  await b.ok('wait data --in-sync');
+  await a.waitForStatus(({ role }) => role === 'forward');
+  await b.waitForSync();
   await waitForProgress(writer);
   await writer.stop();
   expect(oracle.findViolations(await b.read())).toEqual([]);
 });
 
 it('says why it cannot fail over to a leg that was out of service', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
+  const [a, b] = await fixture.startPair();
   await a.ok('leg fail data 1');
   await a.kill();
   const { code, stderr } = await b.dmio(`assemble ${a.leg} ${b.leg}`);
@@ -149,13 +143,13 @@ it('says why it cannot fail over to a leg that was out of service', async () => 
 });
 
 it('moves a degraded mirror to a third host, which the other forwarder then finds', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
-  const c = await new MoveHost(join(fixture.dir, 'c'), HOST_OPTIONS).start();
+  const [a, b] = await fixture.startPair();
+  const c = await fixture.add('c');
   const oracle = new WriteOracle(MIB);
   const writer = await b.startWriter(oracle);
   await c.ok(`create data --forward ${a.uri}`);
   await a.ok(`leg add data ${c.leg}`);
-  await a.ok('wait data --in-sync');
+  await a.waitForSync();
   await a.ok('leg fail data 0');
   await c.ok('move data');
   await waitForProgress(writer);

@@ -1,35 +1,28 @@
 // Tests that only a silent peer suspends the I/O of a volume, with real daemons.
-import { readdirSync, renameSync, rmSync, writeFileSync } from 'node:fs';
+import { readdirSync, renameSync, rmSync } from 'node:fs';
 import { once } from 'node:events';
 import { connect, createServer, type Socket } from 'node:net';
 import { join } from 'node:path';
 
 import { WriteOracle } from '../support/nbd/tagged-writer.ts';
-import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
+import { HOST_OPTIONS } from '../support/process/move-fixture.ts';
 import { MoveHost, waitForProgress, waitForServer } from '../support/process/move-hosts.ts';
-import { formatPeersSection } from '../support/process/peers.ts';
-import { pollUntil } from '../support/util/poll.ts';
 import { QemuIo } from '../support/process/qemu-io.ts';
+import { SharedHosts } from '../support/process/shared-hosts.ts';
 
 const ASSEMBLE = 'assemble peer://a/data.leg peer://b/data.leg';
-const fixture = useMoveFixture();
-
 /** Only the return of a peer causes a re-add, because the usual delay is an hour. */
+const fixture = new SharedHosts(HOST_OPTIONS, (text) => text.replace('delay = 1', 'delay = 3600'));
+
 async function createVolume(): Promise<[MoveHost, MoveHost]> {
-  const start = (name: string): Promise<MoveHost> => {
-    const host = new MoveHost(join(fixture.dir, name), HOST_OPTIONS);
-    const config = `re-add-delay = 3600\n${formatPeersSection(fixture.dir)}`;
-    writeFileSync(join(host.dir, 'dmiod.toml'), config);
-    return host.start();
-  };
-  const hosts = await Promise.all([start('a'), start('b')]);
-  await hosts[0].ok('create data --on a b --size 32M');
+  const hosts = await fixture.start();
+  await hosts[0].createVolume();
   return hosts;
 }
 
 const getFile = ({ dir }: MoveHost): string => join(dir, 'legs/data.img');
 const waitUntilDegraded = (host: MoveHost) =>
-  pollUntil(async () => (await host.status()).state === 'degraded');
+  host.waitForStatus(({ state }) => state === 'degraded');
 
 it('keeps writing through a disk failure on each host and a restart of the idle host', async () => {
   const [a, b] = await createVolume();
@@ -96,6 +89,7 @@ it('hides a clean restart of the host with the last leg', async () => {
 });
 
 it('has the server close silent connections, of a redundant leg and of the last one', async () => {
+  await fixture.discard();
   const a = await new MoveHost(join(fixture.dir, 'a'), HOST_OPTIONS).start();
   const sockets: Socket[] = [];
   const proxy = createServer({ allowHalfOpen: true }, (client) => {

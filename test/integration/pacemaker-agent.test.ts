@@ -13,9 +13,9 @@ import { join } from 'node:path';
 
 import { call } from '../../cli/client/connection.ts';
 import { WriteOracle } from '../support/nbd/tagged-writer.ts';
-import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
-import { startPair, waitForProgress, type MoveHost } from '../support/process/move-hosts.ts';
+import { waitForProgress, type MoveHost } from '../support/process/move-hosts.ts';
 import { runAsync, type RunResult } from '../support/process/run.ts';
+import { SharedHosts } from '../support/process/shared-hosts.ts';
 import { DMIO } from '../support/process/test-process.ts';
 import { ROOT } from '../support/root.ts';
 import { pollUntil } from '../support/util/poll.ts';
@@ -23,15 +23,15 @@ import { pollUntil } from '../support/util/poll.ts';
 /** The exit codes of an OCF resource agent. */
 const OCF = { SUCCESS: 0, ERR_GENERIC: 1, NOT_RUNNING: 7 } as const;
 
-const fixture = useMoveFixture();
+const fixture = new SharedHosts();
 let a: MoveHost;
 let b: MoveHost;
 
 beforeEach(async () => {
   writeProgram('dmio', `echo "$*" >>calls; exec '${process.execPath}' '${DMIO}' "$@"`);
   setHistory();
-  [a, b] = await startPair(fixture.dir, HOST_OPTIONS, '--size 16M --exclusive');
-  await pollUntil(async () => (await b.status()).legs.length > 0);
+  [a, b] = await fixture.startPair('--size 16M --exclusive');
+  await b.waitForStatus(({ legs }) => legs.length > 0);
 });
 
 function writeProgram(name: string, script: string): void {
@@ -89,7 +89,7 @@ async function expectWritable(host: MoveHost): Promise<void> {
 
 it('moves the volume under a client that migrates, and leaves the volume running at a stop', async () => {
   await start(a);
-  const writer = await a.startWriter(new WriteOracle(2 ** 20));
+  const writer = await a.startLightWriter();
   await expectCode(a, 'migrate_to', OCF.SUCCESS);
   await start(b, 'migrate_from');
   await expectCode(a, 'stop', OCF.SUCCESS);
@@ -130,7 +130,7 @@ it('fails over once for each fencing that is not older than its timestamp', asyn
 });
 
 it('takes over only its own volume from a fenced node', async () => {
-  await a.ok('create other --on a b --size 16M');
+  await a.createVolume('other', 16);
   await monitorStandby(b);
   await a.kill();
   await expectCode(b, 'start', OCF.ERR_GENERIC);
@@ -144,7 +144,7 @@ it('takes over only its own volume from a fenced node', async () => {
 
 it('ends the right of a writer on the fenced node if this node serves already', async () => {
   await monitorStandby(a);
-  const writer = await b.startWriter(new WriteOracle(2 ** 20));
+  const writer = await b.startLightWriter();
   await a.ok(`leg fail data ${b.leg}`);
   await b.kill();
   await writer.stop();
@@ -155,12 +155,12 @@ it('ends the right of a writer on the fenced node if this node serves already', 
 
 it('starts on a node to which the volume has failed over, and fails on the former node', async () => {
   await start(a);
-  const writer = await a.startWriter(new WriteOracle(2 ** 20));
+  const writer = await a.startLightWriter();
   await a.kill();
   await b.ok('failover a');
   await start(b);
   await a.start();
-  await pollUntil(async () => (await a.status()).state === 'failed');
+  await a.waitForStatus(({ state }) => state === 'failed');
   await expectCode(a, 'monitor', OCF.ERR_GENERIC);
   await writer.stop();
 });
@@ -173,7 +173,7 @@ it.each(['serving', 'forwarding'])(
     await survivor.ok(`failover ${stale.name}`);
     await survivor.kill();
     await stale.start();
-    await pollUntil(async () => (await stale.status()).state === 'suspended');
+    await stale.waitForStatus(({ state }) => state === 'suspended');
     await expectCode(stale, 'monitor', OCF.NOT_RUNNING);
     setHistory({ target: survivor.name });
     const { code, stderr } = await runAgent(stale, 'start');
@@ -186,7 +186,7 @@ it.each(['serving', 'forwarding'])(
 it('does not take over while the witness cannot tell whether the leg is current', async () => {
   appendFileSync(join(b.dir, 'dmiod.toml'), 'witness = ["https://127.0.0.1:1"]\n');
   b.daemon?.signal('SIGHUP');
-  await pollUntil(async () => (await b.status()).conditions.some(({ code }) => code === 'witness'));
+  await b.waitForStatus(({ conditions }) => conditions.some(({ code }) => code === 'witness'));
   await monitorStandby(b);
   await a.kill();
   setHistory({ target: 'a' });

@@ -4,18 +4,17 @@ import { join } from 'node:path';
 
 import { call } from '../../cli/client/connection.ts';
 import type { Condition, DeviceStatus } from '../../core/control/status.ts';
-import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
-import { MoveHost, waitForServer } from '../support/process/move-hosts.ts';
+import { type MoveHost, waitForServer } from '../support/process/move-hosts.ts';
 import { formatPeersSection, getPeerAddress } from '../support/process/peers.ts';
 import { QemuIo } from '../support/process/qemu-io.ts';
+import { SharedHosts } from '../support/process/shared-hosts.ts';
 import { pollUntil } from '../support/util/poll.ts';
 
-const fixture = useMoveFixture();
+const fixture = new SharedHosts();
 
 async function createVolume(): Promise<[MoveHost, MoveHost]> {
-  const start = (name: string) => new MoveHost(join(fixture.dir, name), HOST_OPTIONS).start();
-  const hosts = await Promise.all([start('a'), start('b')]);
-  await hosts[0].ok('create data --on a b --size 32M');
+  const hosts = await fixture.start();
+  await hosts[0].createVolume();
   return hosts;
 }
 
@@ -26,15 +25,13 @@ async function write(host: MoveHost, pattern: number, size = '4k'): Promise<void
 }
 
 /** Returns the first status that has a condition with one of these codes. */
-async function waitForCondition(
+function waitForCondition(
   host: MoveHost,
   ...codes: readonly Condition['code'][]
 ): Promise<DeviceStatus> {
-  let status = await host.status();
-  const isFound = async (): Promise<boolean> =>
-    (status = await host.status()).conditions.some(({ code }) => codes.includes(code));
-  await pollUntil(isFound, { intervalMs: 100, description: () => JSON.stringify(status) });
-  return status;
+  return host.waitForStatus(({ conditions }) =>
+    conditions.some(({ code }) => codes.includes(code)),
+  );
 }
 
 const listCommands = ({ conditions }: DeviceStatus): string[] =>
@@ -75,7 +72,7 @@ it('waits for the host with the last current leg, and advises nothing', async ()
   await startSlowResync(a, 0);
   await a.ok('set data --leg-timeout peer://b/data.leg=2');
   await b.kill();
-  await pollUntil(async () => ['suspended', 'failed'].includes((await a.status()).state));
+  await a.waitForStatus(({ state }) => ['suspended', 'failed'].includes(state));
   const status = await a.status();
   expect(status.conditions[0]).toMatchObject({ code: 'awaiting-last-leg', health: 'SUSPENDED' });
   expect(status.conditions[0]?.message).toContain('waits for host b');
@@ -109,7 +106,7 @@ it('advises a replacement for a lost leg file, but not for a host that is switch
   expect(conditions[0]?.message).toContain('until host b returns');
   renameSync(join(b.dir, 'legs/data.img'), join(b.dir, 'lost.img'));
   await b.start();
-  await pollUntil(async () => listCommands(await a.status()).length > 0);
+  await a.waitForStatus((status) => listCommands(status).length > 0);
   const [condition] = (await a.status()).conditions;
   expect(condition?.message).toContain('host b answers, but cannot provide');
   await a.ok(condition?.command?.replace('dmio ', '') ?? '');

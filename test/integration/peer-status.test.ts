@@ -10,11 +10,14 @@ import type { DeviceStatus } from '../../core/control/status.ts';
 import { renderMetricsPage } from '../../daemon/devices/monitoring/metrics.ts';
 import { ask, decodeAnswer, encodeMessage } from '../../daemon/devices/peers/messages.ts';
 import { describeHealth } from '../../daemon/service/systemd-status.ts';
-import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
-import { startPair } from '../support/process/move-hosts.ts';
+import { HOST_OPTIONS } from '../support/process/move-fixture.ts';
 import { joinPeers } from '../support/process/peers.ts';
+import { SharedHosts } from '../support/process/shared-hosts.ts';
+import { createTempDir } from '../support/util/temp-dir.ts';
 
-const fixture = useMoveFixture();
+const forgerDir = createTempDir();
+const wrapper = ['env', `NODE_OPTIONS=--require ${forgerDir}/forger.cjs`];
+const fixture = new SharedHosts({ ...HOST_OPTIONS, wrapper });
 
 /** Makes a daemon overwrite the status in its answers to peers with the content of forged.json. */
 const FORGER = `
@@ -34,13 +37,12 @@ const CONDITION = {
 /** Starts a pair, and returns a function that reports the volume on b while a forges these keys. */
 async function startForgingPair() {
   const forge = (keys: object): void => {
-    writeFileSync(join(fixture.dir, 'next.json'), JSON.stringify(keys));
-    renameSync(join(fixture.dir, 'next.json'), join(fixture.dir, 'forged.json'));
+    writeFileSync(join(forgerDir, 'next.json'), JSON.stringify(keys));
+    renameSync(join(forgerDir, 'next.json'), join(forgerDir, 'forged.json'));
   };
   forge({});
-  writeFileSync(join(fixture.dir, 'forger.cjs'), FORGER);
-  const wrapper = ['env', `NODE_OPTIONS=--require ${fixture.dir}/forger.cjs`];
-  const [a, b] = await startPair(fixture.dir, { ...HOST_OPTIONS, wrapper });
+  writeFileSync(join(forgerDir, 'forger.cjs'), FORGER);
+  const [a, b] = await fixture.startPair();
   const report = (keys: object): Promise<DeviceStatus> => {
     forge(keys);
     return b.status();
@@ -122,7 +124,7 @@ it('takes only the state of the volume from the serving host', async () => {
 });
 
 it('can format every status that it accepts, and accepts no answer in the name of another host', async () => {
-  const [a] = await startPair(fixture.dir, HOST_OPTIONS);
+  const { a } = await startForgingPair();
   for (const line of ['scrub data', 'backup data backups', 'leg fail data 1']) await a.ok(line);
   const honest = await a.status();
   const progress = { doneBytes: 1, totalBytes: 2, bytesPerSecond: 1, etaSeconds: 1, paused: false };

@@ -2,16 +2,15 @@
 import { call } from '../../cli/client/connection.ts';
 import { ask } from '../../daemon/devices/peers/messages.ts';
 import { parseRelayedResult } from '../../daemon/devices/peers/results.ts';
-import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
-import { startPair } from '../support/process/move-hosts.ts';
 import { joinPeers } from '../support/process/peers.ts';
 import { QemuIo } from '../support/process/qemu-io.ts';
+import { SharedHosts } from '../support/process/shared-hosts.ts';
 
-const fixture = useMoveFixture();
+const fixture = new SharedHosts();
 const name = 'data';
 
 it('lists the snapshots and clients of the serving host, and says when it cannot', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
+  const [a, b] = await fixture.startPair();
   expect(await b.ok('snapshot create data@x')).toBe('created snapshot data@x\n');
   for (const line of ['snapshot ls', 'snapshot ls data'])
     expect(await b.ok(line)).toContain('data@x');
@@ -29,7 +28,7 @@ it('lists the snapshots and clients of the serving host, and says when it cannot
 });
 
 it('shows a warning of the serving host once, and only until it is acknowledged', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
+  const [a, b] = await fixture.startPair();
   await call(a.control, 'snapshot-failed', { name, label: 'auto', error: 'no space' });
   // A new client makes the forwarder fetch its copy of the incidents.
   await b.read();
@@ -39,7 +38,7 @@ it('shows a warning of the serving host once, and only until it is acknowledged'
 });
 
 it('has the new size when a resize returns, and waits for the legs of the serving host', async () => {
-  const [, b] = await startPair(fixture.dir, HOST_OPTIONS, '--size 32M');
+  const [, b] = await fixture.startPair('--size 32M');
   const guest = await QemuIo.open(b.socket, name);
   const report = await call(b.control, 'resize', { name, sizeBytes: 48 << 20, reconnect: true });
   expect(report.warnings).toEqual([]);
@@ -53,7 +52,7 @@ it('has the new size when a resize returns, and waits for the legs of the servin
 });
 
 it('declines paths, other devices and commands that are not relayed', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
+  const [a, b] = await fixture.startPair();
   await a.ok('create local --mirror 0.img 1.img --size 8M');
   joinPeers(fixture.dir);
   const accepted = { action: 'command', command: 'resume', args: { name } } as const;

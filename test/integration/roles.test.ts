@@ -5,17 +5,22 @@ import { join } from 'node:path';
 import { call } from '../../cli/client/connection.ts';
 import type { CommandArgs, CommandName } from '../../core/control/commands.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { WriteOracle } from '../support/nbd/tagged-writer.ts';
-import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
-import { MoveHost, startPair, waitForProgress } from '../support/process/move-hosts.ts';
+import type { Condition, DeviceStatus } from '../../core/control/status.ts';
+import { HOST_OPTIONS } from '../support/process/move-fixture.ts';
+import { type MoveHost, startPair, waitForProgress } from '../support/process/move-hosts.ts';
 import { getPeerAddress } from '../support/process/peers.ts';
 import { QemuIo } from '../support/process/qemu-io.ts';
+import { SharedHosts } from '../support/process/shared-hosts.ts';
 import { pollUntil } from '../support/util/poll.ts';
 
-const fixture = useMoveFixture();
+const fixture = new SharedHosts();
 const EXCLUSIVE = '--size 64M --snapshot-space 8M --exclusive';
 
 const listCodes = async (host: MoveHost) => (await host.status()).conditions.map((c) => c.code);
+const hasCondition =
+  (wanted: Condition['code']) =>
+  ({ conditions }: DeviceStatus): boolean =>
+    conditions.some(({ code }) => code === wanted);
 
 const name = 'data';
 const [leg, snapshot] = ['0', 'x'];
@@ -79,7 +84,7 @@ const ON_FORWARDER: { [C in CommandName]: [CommandArgs<C>, string] | `see ${stri
 };
 
 it('runs each command on a forwarding host, or names the serving host', async () => {
-  const [, b] = await startPair(fixture.dir, HOST_OPTIONS);
+  const [, b] = await fixture.startPair();
   const [expected, outcomes]: [string[], string[]] = [[], []];
   for (const [command, row] of Object.entries(ON_FORWARDER)) {
     if (typeof row === 'string') continue;
@@ -96,7 +101,7 @@ it('runs each command on a forwarding host, or names the serving host', async ()
 });
 
 it('shows the health of the whole volume on a forwarding host', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
+  const [a, b] = await fixture.startPair();
   expect(await b.ok('status data')).toContain('data is HEALTHY');
   await a.ok('leg fail data 1');
   expect((await b.dmio('status data --check')).code).toBe(10);
@@ -105,42 +110,10 @@ it('shows the health of the whole volume on a forwarding host', async () => {
   expect(await listCodes(b)).toEqual([expect.stringMatching(/health-unknown|no-serving-host/)]);
 });
 
-it('keeps the jobs of a volume working after a move', async () => {
-  const [a, b] = await startPair(fixture.dir, { ...HOST_OPTIONS, clientPort: 10809 });
-  const c = await new MoveHost(join(fixture.dir, 'c'), HOST_OPTIONS).start();
-  const backup = `backup data ${fixture.dir}/nas --if-active`;
-  await a.ok(`${backup} --max-age 1s`);
-  await b.ok('move data');
-  await pollUntil(async () => (await listCodes(b)).includes('job-overdue'));
-  await b.ok(`${backup} --max-age 1h`);
-  expect(await listCodes(a)).toEqual([]);
-  for (const job of [backup, 'snapshot create data --if-active'])
-    expect(await a.ok(job)).toContain('this host does not serve data');
-  expect(await a.ok('scrub --due')).toBe('');
-  await b.ok('snapshot create data@moved');
-  await c.ok(`replicate nbd://${getPeerAddress('a')}/data copy --mirror copy.img`);
-  expect(await c.ok('snapshot ls copy')).toContain('moved');
-});
-
-it('applies the access rules of the serving host, and moves only if both hosts have them', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
-  const restrict = (host: MoveHost): void => {
-    appendFileSync(join(host.dir, 'dmiod.toml'), '[device.data]\nallow = ["uid:64055"]\n');
-    host.daemon?.signal('SIGHUP');
-  };
-  restrict(a);
-  await pollUntil(async () => (await listCodes(b)).includes('access-rules-differ'));
-  await expect(QemuIo.open(b.socket, 'data')).rejects.toThrow();
-  expect((await b.dmio('move data')).code).toBe(5);
-  restrict(b);
-  await pollUntil(async () => (await listCodes(b)).length === 0);
-  await b.ok('move data');
-});
-
 it('knows the writers of a host that has not reconnected since a move', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
-  const c = await new MoveHost(join(fixture.dir, 'c'), HOST_OPTIONS).start();
-  await c.ok('create data --forward a');
+  const [a, b] = await fixture.startPair(EXCLUSIVE);
+  const c = await fixture.add('c');
+  await c.forward();
   const guest = await QemuIo.open(c.socket, 'data');
   await expect(QemuIo.open(c.socket, 'data')).rejects.toThrow('Permission denied');
   await c.kill();
@@ -151,25 +124,58 @@ it('knows the writers of a host that has not reconnected since a move', async ()
 });
 
 it('keeps the options in a failover, and revokes the writer of the former server', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, `${EXCLUSIVE} --max-read-errors 7`);
+  const [a, b] = await fixture.startPair(`${EXCLUSIVE} --max-read-errors 7`);
   const staleGuest = await QemuIo.open(a.socket, 'data');
   a.daemon?.signal('SIGSTOP');
   await b.ok('failover a');
   a.daemon?.signal('SIGCONT');
   expect((await b.status()).options).toMatchObject({ exclusive: true, maxReadErrors: 7 });
-  await pollUntil(async () => (await listCodes(a)).includes('writers-revoked'));
+  await a.waitForStatus(hasCondition('writers-revoked'));
   const { role, conditions } = await a.status();
   expect(role).toBe('forward');
   expect(conditions.map(({ command }) => command)).toContain('dmio clients data');
   expect(await staleGuest.run('write -P 9 0 4k')).not.toContain('wrote');
   await staleGuest.kill();
-  await pollUntil(async () => !(await listCodes(a)).includes('writers-revoked'));
+  await a.waitForStatus((status) => !hasCondition('writers-revoked')(status));
   expect((await a.read())[0]).toBe(0);
 });
 
+it('applies the access rules of the serving host, and moves only if both hosts have them', async () => {
+  const [a, b] = await fixture.startPair();
+  const restrict = (host: MoveHost): void => {
+    appendFileSync(join(host.dir, 'dmiod.toml'), '[device.data]\nallow = ["uid:64055"]\n');
+    host.daemon?.signal('SIGHUP');
+  };
+  restrict(a);
+  await b.waitForStatus(hasCondition('access-rules-differ'));
+  await expect(QemuIo.open(b.socket, 'data')).rejects.toThrow();
+  expect((await b.dmio('move data')).code).toBe(5);
+  restrict(b);
+  await b.waitForStatus(({ conditions }) => conditions.length === 0);
+  await b.ok('move data');
+});
+
+it('keeps the jobs of a volume working after a move', async () => {
+  await fixture.discard();
+  const [a, b] = await startPair(fixture.dir, { ...HOST_OPTIONS, clientPort: 10809 });
+  const c = await fixture.add('c');
+  const backup = `backup data ${fixture.dir}/nas --if-active`;
+  await a.ok(`${backup} --max-age 1s`);
+  await b.ok('move data');
+  await b.waitForStatus(hasCondition('job-overdue'));
+  await b.ok(`${backup} --max-age 1h`);
+  expect(await listCodes(a)).toEqual([]);
+  for (const job of [backup, 'snapshot create data --if-active'])
+    expect(await a.ok(job)).toContain('this host does not serve data');
+  expect(await a.ok('scrub --due')).toBe('');
+  await b.ok('snapshot create data@moved');
+  await c.ok(`replicate nbd://${getPeerAddress('a')}/data copy --mirror copy.img`);
+  expect(await c.ok('snapshot ls copy')).toContain('moved');
+});
+
 it('keeps a working connection to the serving host although new connections fail', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
-  const writer = await b.startWriter(new WriteOracle(2 ** 20));
+  const [a, b] = await fixture.startPair();
+  const writer = await b.startLightWriter();
   // Only the forwarding host learns of the key that it presents from now on.
   const keyFile = join(fixture.dir, 'peers.key');
   writeFileSync(keyFile, `${'17'.repeat(32)}\n${readFileSync(keyFile, 'utf8')}`);

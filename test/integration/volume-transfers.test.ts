@@ -2,27 +2,25 @@
 import { readdirSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
-import { MoveHost } from '../support/process/move-hosts.ts';
+import { call } from '../../cli/client/connection.ts';
+import { HOST_OPTIONS } from '../support/process/move-fixture.ts';
+import type { MoveHost } from '../support/process/move-hosts.ts';
 import { getPeerAddress } from '../support/process/peers.ts';
 import { QemuIo } from '../support/process/qemu-io.ts';
+import { SharedHosts } from '../support/process/shared-hosts.ts';
 
-const fixture = useMoveFixture();
-
-function start(name: string): Promise<MoveHost> {
-  return new MoveHost(join(fixture.dir, name), { ...HOST_OPTIONS, clientPort: 10809 }).start();
-}
+const fixture = new SharedHosts({ ...HOST_OPTIONS, clientPort: 10809 });
 
 /** Writes a pattern to the first 64 KiB of an export, and takes a snapshot. */
 async function change(host: MoveHost, name: string, pattern: number): Promise<void> {
   const client = await QemuIo.open(host.socket, name);
   expect(await client.run(`write -P ${pattern} 0 64k`)).toMatch(/^wrote/);
   await client.close();
-  await host.ok(`snapshot create ${name}@s${pattern}`);
+  await call(host.control, 'snapshot-create', { name, snapshot: `s${pattern}` });
 }
 
 it('creates a volume from a backup, and one as a replica that continues after a move', async () => {
-  const [a, b] = await Promise.all([start('a'), start('b')]);
+  const [a, b] = await fixture.start();
   await a.ok('create source --mirror 0.img 1.img --size 16M');
   await change(a, 'source', 1);
   await a.ok('backup source backups');
@@ -44,8 +42,8 @@ it('creates a volume from a backup, and one as a replica that continues after a 
 });
 
 it('follows its source through a failover and a move', async () => {
-  const [a, b, c] = await Promise.all([start('a'), start('b'), start('c')]);
-  await a.ok('create data --on a b --size 16M');
+  const [[a, b], c] = await Promise.all([fixture.start(), fixture.add('c')]);
+  await a.createVolume('data', 16);
   await change(a, 'data', 1);
   const replicate = `replicate nbd://${getPeerAddress('a')}/data copy`;
   await c.ok(`${replicate} --mirror 0.img 1.img`);
