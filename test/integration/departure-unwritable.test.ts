@@ -34,7 +34,7 @@ function makeReadOnly(): () => void {
 async function createVolume(server: 'a' | 'b'): Promise<readonly [MoveHost, MoveHost]> {
   const start = (name: string) => new MoveHost(join(fixture.dir, name), HOST_OPTIONS).start();
   const [a, b] = await Promise.all([start('a'), start('b')]);
-  await (server === 'a' ? a : b).ok('create data --on a b --size 32M');
+  await (server === 'a' ? a : b).createVolume();
   await waitForServer([a, b]);
   return [a, b];
 }
@@ -61,7 +61,7 @@ it.each([
     expect((await a.dmio('failover b')).stdout).toContain('no in-sync leg is available');
     await b.start();
     expect(await waitForServer([a, b])).toBe(b);
-    await pollUntil(async () => (await a.status()).role === 'forward');
+    await a.waitForStatus(({ role }) => role === 'forward');
     expect(b.daemon?.stderr).not.toContain('full resync');
     expect(oracle.findViolations(await a.read())).toEqual([]);
   },
@@ -76,9 +76,9 @@ it('returns the right to write of its former clients after a grant that it could
   await guest.kill();
   repair();
   await a.start();
-  await pollUntil(async () => (await a.status()).role === 'forward');
+  await a.waitForStatus(({ role }) => role === 'forward');
   // The new forwarder returns the right in its first contacts with the serving host.
-  await pollUntil(async () => (await b.status()).expectedClients === undefined);
+  await b.waitForStatus(({ expectedClients }) => expectedClients === undefined);
   const oracle = new WriteOracle(2 ** 20);
   await (await b.startWriter(oracle)).stop();
   expect(oracle.findViolations(await a.read())).toEqual([]);
@@ -93,7 +93,7 @@ describe('a frozen state directory', () => {
     runProgram('mkfs.ext4', '-q', image, '32M');
     runProgram('mount', '-o', 'loop', image, getStateDir());
     const [a, b] = await createVolume('a');
-    const writer = await b.startWriter(new WriteOracle(2 ** 20));
+    const writer = await b.startLightWriter();
     runProgram('fsfreeze', '--freeze', getStateDir());
     await a.ok('leave-peers');
     expect(await b.status()).toMatchObject({ role: 'serve', state: 'degraded' });

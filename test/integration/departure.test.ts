@@ -16,7 +16,7 @@ const start = (name: string): Promise<MoveHost> =>
 
 async function createVolume(): Promise<[MoveHost, MoveHost]> {
   const hosts = await Promise.all([start('a'), start('b')]);
-  await hosts[0].ok('create data --on a b --size 32M');
+  await hosts[0].createVolume();
   return hosts;
 }
 
@@ -39,7 +39,7 @@ function breakStateDirectory({ dir }: MoveHost): string {
 it('hands a volume over at a shutdown, although a snapshot is being read', async () => {
   const [a, b] = await createVolume();
   const c = await start('c');
-  await c.ok('create data --forward a');
+  await c.forward();
   await a.ok('snapshot create data@s');
   const reader = await QemuIo.open(a.socket, 'data@s', '-r');
   const oracle = new WriteOracle(2 ** 20);
@@ -61,8 +61,8 @@ it('lets a new writer replace one that was still connected at the shutdown', asy
   expect(await shutDown(a)).toBe('');
   await (await QemuIo.open(b.socket, 'data')).close();
   await a.start();
-  await pollUntil(async () =>
-    (await a.status()).conditions.some(({ code }) => code === 'writers-revoked'),
+  await a.waitForStatus(({ conditions }) =>
+    conditions.some(({ code }) => code === 'writers-revoked'),
   );
   await staleGuest.kill();
 });
@@ -70,7 +70,7 @@ it('lets a new writer replace one that was still connected at the shutdown', asy
 it('keeps its leg available until the destination of a move has taken the grant', async () => {
   const [a, b] = await createVolume();
   const c = await start('c');
-  await c.ok('create data --forward a');
+  await c.forward();
   await c.kill();
   // This is what a move leaves if its destination stops right after the grant.
   await a.kill('SIGTERM');
@@ -91,7 +91,7 @@ it('keeps its leg available until the destination of a move has taken the grant'
 it('keeps a volume whose only in-sync leg is on the host that shuts down', async () => {
   const [a, b] = await createVolume();
   await a.ok('leg fail data 1');
-  const writer = await b.startWriter(new WriteOracle(2 ** 20));
+  const writer = await b.startLightWriter();
   expect(await shutDown(a)).toContain('clients of data on other hosts may wait');
   await a.start();
   await waitForProgress(writer);
@@ -128,7 +128,7 @@ it.each([
 
 it('gives up a silent host once for all volumes', async () => {
   const [a, b] = await createVolume();
-  await a.ok('create other --on a b --size 8M');
+  await a.createVolume('other', 8);
   b.daemon?.signal('SIGSTOP');
   // The command continues with the final flushes, which wait for their leg timeouts.
   void call(a.control, 'leave-peers', {}).catch(() => undefined);
@@ -138,7 +138,7 @@ it('gives up a silent host once for all volumes', async () => {
 
 it('has marked all its legs as outdated when it has left, and is not waited for afterward', async () => {
   const [a, b] = await createVolume();
-  for (const name of ['v1', 'v2']) await a.ok(`create ${name} --on a b --size 8M`);
+  for (const name of ['v1', 'v2']) await a.createVolume(name, 8);
   await b.ok('leave-peers');
   await b.kill();
   expect(readdirSync(join(b.dir, 'state/outdated'))).toHaveLength(3);
@@ -150,7 +150,7 @@ it('has marked all its legs as outdated when it has left, and is not waited for 
 
 it('refuses a move before the grant if the destination cannot record the mirror', async () => {
   const [a, b] = await createVolume();
-  const writer = await a.startWriter(new WriteOracle(2 ** 20));
+  const writer = await a.startLightWriter();
   const path = breakStateDirectory(b);
   expect((await b.dmio('move data')).stderr).toContain('Repair the state directory');
   expect((await a.status()).role).toBe('serve');

@@ -151,7 +151,7 @@ it('replaces the key under load and broken connections, and then shuts out the o
     return host.start();
   };
   const [a, b] = await Promise.all([create('a', 'b'), create('b', 'a')]);
-  await a.ok('create data --on a b --size 16M');
+  await a.createVolume('data', 16);
   await waitForServer([a, b]);
   // The requests of this client cross the network in both directions.
   const oracle = new WriteOracle(2 ** 20);

@@ -7,6 +7,8 @@
 import { spawn } from 'node:child_process';
 import { writeFileSync } from 'node:fs';
 
+import { call } from '../../cli/client/connection.ts';
+import { pollUntil } from '../support/util/poll.ts';
 import { Prng } from '../support/util/prng.ts';
 import type { StatsReport } from '../../core/control/status.ts';
 import { needs } from '../support/capabilities.ts';
@@ -95,7 +97,10 @@ describe('a mirror across hosts', () => {
 
       host.linkDown();
       if (isPowerCut) await server?.stop('SIGKILL');
-      await daemon.waitUntil(() => sandbox.getStatus('data').state === 'degraded');
+      const readStatus = () => call(sandbox.path('control.sock'), 'status', { name: 'data' });
+      await pollUntil(async () => (await readStatus()).devices[0]?.state === 'degraded', {
+        intervalMs: 100,
+      });
       const { acknowledged } = writer;
       await daemon.waitUntil(() => writer.acknowledged > acknowledged + 100);
       host.linkUp();

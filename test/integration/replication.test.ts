@@ -116,12 +116,15 @@ describe('replication over TLS with read access only', () => {
     for (const fault of ['link', 'link', 'kill-transfer', 'link', 'kill-daemon']) {
       const run = replica.dmio(`${command}&timeout=2 copy --bandwidth-limit 256K`);
       const before = doneSectors;
-      await pollUntil(async () => {
-        expect(run.stderr).toBe('');
-        const progress = await replica.getProgress('copy');
-        doneSectors = progress.length > 3 ? (progress[2]?.endSector ?? 0) : 0;
-        return doneSectors > before;
-      });
+      await pollUntil(
+        async () => {
+          expect(run.stderr).toBe('');
+          const progress = await replica.getProgress('copy');
+          doneSectors = progress.length > 3 ? (progress[2]?.endSector ?? 0) : 0;
+          return doneSectors > before;
+        },
+        { intervalMs: 100 },
+      );
       if (fault === 'link') network.linkDown();
       else await (fault === 'kill-daemon' ? replica.kill() : run.stop('SIGKILL'));
       expect(await run.exited).toBe(fault === 'kill-transfer' ? 'SIGKILL' : 1);
@@ -160,7 +163,8 @@ it('keeps backups incremental across a failover of the pair', async () => {
   const [first, second] = [new Host('first'), new Host('second')];
   for (const { dir } of [first, second]) createSparseFile(join(dir, 'disk.img'), 24 * MIB);
   await Promise.all([first.start(), second.start()]);
-  for (const host of [first, second]) await host.json(`create disk --linear ${host.dir}/disk.img`);
+  for (const host of [first, second])
+    await host.call('create', { name: 'disk', linear: join(host.dir, 'disk.img') });
   const legs = `${first.uri('disk')} ${second.uri('disk')}`;
   await first.json(`create data --mirror ${legs} --size 16M --snapshot-space 4M`);
   await first.call('wait', { name: 'data' });

@@ -169,7 +169,8 @@ it('starts without the certificate file, which dmio doctor reports until a reloa
   expect(await host.ok('doctor')).toMatch(/^BAD +witness .*\/a\/absent: no such file/m);
   writeFileSync(file, formatPeersSection(fixture.dir) + etcd.formatConfig());
   host.daemon?.signal('SIGHUP');
-  await pollUntil(async () => /^ok +witness /m.test(await host.ok('doctor')));
+  await pollUntil(() => host.daemon?.stderr.includes('config file reloaded') === true);
+  expect(await host.ok('doctor')).toMatch(/^ok +witness /m);
 });
 
 it('reports an etcd that demands a user name', async () => {
