@@ -21,6 +21,8 @@ import {
 import { createTempDir } from '../support/util/temp-dir.ts';
 
 const root = createTempDir();
+afterAll(() => WitnessPair.closeIdle());
+
 const UNREACHABLE = /cannot use the witness https:/;
 
 /** Lies behind the range of the pair's own writers. */
@@ -271,7 +273,7 @@ it.concurrent('takes over with a leg that an interrupted resize has enlarged', (
     const bringBack = await pair.lose(pair.a, 'dies');
     await waitForNewWrite(writer);
     await bringBack();
-    await pair.b.ok('wait data --in-sync');
+    await pair.b.waitForSync();
     await pair.b.ok('resize data +8M');
     expect(await pair.waitForHealth()).toBe('b');
   }),
@@ -541,7 +543,7 @@ it.concurrent('is healthy only while the other host could take over', () =>
     expect(await listMessages()).toEqual([]);
 
     await a.ok(`leg add data ${join(a.dir, 'disk2.img')} --create`);
-    await a.ok('wait data --in-sync');
+    await a.waitForSync();
     expect(await listMessages()).toEqual([expect.stringContaining('is not on a peer')]);
     await a.ok(`leg remove data ${join(a.dir, 'disk2.img')}`);
     await pair.waitForHealth();
@@ -549,7 +551,7 @@ it.concurrent('is healthy only while the other host could take over', () =>
     // Host b has only the new leg afterward, and does not poll host a before that dies.
     const writer = await pair.startWriter(b);
     await a.ok(`leg replace data peer://b/data.leg ${b.leg}`);
-    await a.ok('wait data --in-sync');
+    await a.waitForSync();
     await pair.waitUntil(
       'host a reports no problem',
       async () => (await listMessages()).length === 0,

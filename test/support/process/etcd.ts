@@ -22,6 +22,8 @@ import { runAsync } from './run.ts';
 
 /** All members of this process share one loopback address, at which these ports are free. */
 let nextPort = 12_000;
+/** Saves CPU time, because a witness mostly renders its /metrics page, which produces much garbage. */
+const GO_SETTINGS = ['GOGC=400', 'GOMAXPROCS=1'];
 
 async function runOk(dir: string, command: string, ...args: string[]): Promise<void> {
   const { code, stderr } = await runAsync(dir, command, ...args);
@@ -193,7 +195,7 @@ class EtcdMember {
     ];
     const log = openSync(`${this.dataDir}.log`, 'a');
     // With --pdeathsig, etcd does not outlive a test process that is killed.
-    const command = ['--pdeathsig', 'KILL', 'etcd', ...args];
+    const command = ['--pdeathsig', 'KILL', 'env', ...GO_SETTINGS, 'etcd', ...args];
     this.child = spawn('setpriv', command, { cwd: dir, stdio: ['ignore', log, log] });
     closeSync(log);
   }

@@ -1,5 +1,5 @@
 // Two daemons, an etcd and a verifying writer. Each pair has ports of its own, so that tests can wait
-// concurrently for the daemons' real timers.
+// concurrently for the daemons' real timers. A pair that has passed its test is cleared, and serves the next one.
 import assert from 'node:assert/strict';
 import { mkdtempSync, readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
@@ -16,6 +16,7 @@ import { Etcd } from './etcd.ts';
 import { HOST_OPTIONS } from './move-fixture.ts';
 import { MoveHost } from './move-hosts.ts';
 import { getPeerAddress } from './peers.ts';
+import { clearHosts } from './shared-hosts.ts';
 import { pauseProcess } from './test-process.ts';
 
 /** Small enough that the slow writer overwrites its slots. */
@@ -25,12 +26,17 @@ export const QUEUE_DEPTH = 2;
 const TIME_TOLERANCE = IS_LONG_RUN ? 1 : 4;
 /** Only catches hangs. Jest's timeout must be longer, so that a failure includes the logs. */
 const TIMEOUT_MS = 230_000;
+/** Each status makes both hosts check the witness, which is expensive. */
+const STATUS_INTERVAL_MS = 500;
 
+const idlePairs: WitnessPair[] = [];
 let nextPort = 11_000;
 /** Pairs are set up one at a time, because many starting daemons would delay the heartbeats of the others. */
 let lastSetup: Promise<unknown> = Promise.resolve();
 
 export type Loss = 'dies' | 'hangs';
+
+const createOracle = (): WriteOracle => new WriteOracle(DATA_BYTES, 1536);
 
 /** Host "a" starts as the server of the volume "data", and "b" as its forwarder. */
 export class WitnessPair {
@@ -39,37 +45,50 @@ export class WitnessPair {
   readonly etcd: Etcd;
   readonly network = new Network((nextPort += 10));
   private readonly dir: string;
-  private readonly oracle = new WriteOracle(DATA_BYTES, 1536);
+  private oracle = createOracle();
   private readonly writers: TaggedWriter[] = [];
   private isClosed = false;
 
-  /** Runs `test` with a new pair below `root`, and then checks that the pair recovers with all its data. */
+  /** Runs `test` with a pair below `root`, and then checks that the pair recovers with all its data. */
   static async run(
     root: string,
     test: (pair: WitnessPair) => Promise<void>,
     memberCount = 1,
   ): Promise<void> {
-    const pair = new WitnessPair(mkdtempSync(join(root, 'p')), memberCount);
-    const work = async (): Promise<void> => {
-      const setup = lastSetup.then(() => pair.open());
+    const idle = memberCount === 1 ? idlePairs.pop() : undefined;
+    const pair = idle ?? new WitnessPair(mkdtempSync(join(root, 'p')), memberCount);
+    const work = async (): Promise<boolean> => {
+      const setup = lastSetup.then(async () => {
+        if (idle === undefined) await pair.open();
+        await pair.a.createVolume('data', 16);
+      });
       lastSetup = setup.catch(() => undefined);
       await setup;
+      await pair.waitForHealth();
       await test(pair);
       await pair.audit();
+      return memberCount === 1 && pair.clear();
     };
     let timer: NodeJS.Timeout | undefined;
-    const timeout = new Promise((_, reject) => {
+    const timeout = new Promise<never>((_, reject) => {
       timer = setTimeout(() => reject(new Error('the test has timed out')), TIMEOUT_MS);
     });
+    let isReusable = false;
     try {
-      await Promise.race([work(), timeout]);
+      isReusable = await Promise.race([work(), timeout]);
     } catch (error) {
       const logs = pair.hosts.map(({ name, daemon }) => `${name}:\n${daemon?.stderr.slice(-6000)}`);
       throw new Error([(error as Error).stack, ...logs].join('\n'), { cause: error });
     } finally {
       clearTimeout(timer);
-      await pair.close();
+      if (isReusable) idlePairs.push(pair);
+      else await pair.close();
     }
+  }
+
+  /** Stops the pairs that `run` has kept. Call this after the last test. */
+  static async closeIdle(): Promise<void> {
+    await Promise.all(idlePairs.splice(0).map((pair) => pair.close()));
   }
 
   private constructor(dir: string, memberCount: number) {
@@ -155,6 +174,7 @@ export class WitnessPair {
         found = conditions.map(({ code, message }) => `${code}: ${message}`);
         return conditions.some(({ code, message }) => code === 'witness' && reason.test(message));
       },
+      STATUS_INTERVAL_MS,
     );
   }
 
@@ -171,6 +191,7 @@ export class WitnessPair {
         found = await Promise.all(this.hosts.map((host) => summarize(host).catch(String)));
         return found.toSorted().join() === 'forward,serve';
       },
+      STATUS_INTERVAL_MS,
     );
     return found[0] === 'serve' ? 'a' : 'b';
   }
@@ -178,12 +199,13 @@ export class WitnessPair {
   waitUntil(
     description: string | (() => string),
     condition: () => boolean | Promise<boolean>,
+    intervalMs = 200,
   ): Promise<void> {
     const check = (): boolean | Promise<boolean> => {
       assert.ok(!this.isClosed, 'the test has ended');
       return condition();
     };
-    return pollUntil(check, { description, intervalMs: 200, timeoutMs: 150_000 });
+    return pollUntil(check, { description, intervalMs, timeoutMs: 150_000 });
   }
 
   private async open(): Promise<void> {
@@ -200,8 +222,6 @@ export class WitnessPair {
       writeFileSync(join(host.dir, 'dmiod.toml'), text);
     }
     await Promise.all([etcd.create(), a.start(), b.start()]);
-    await a.ok('create data --on a b --size 16M');
-    await this.waitForHealth();
   }
 
   private async audit(): Promise<void> {
@@ -211,6 +231,13 @@ export class WitnessPair {
       const image = readFileSync(join(dir, 'legs/data.img')).subarray(0, DATA_BYTES);
       assert.deepEqual(this.oracle.findViolations(image).join('\n'), '');
     }
+  }
+
+  /** Removes the volume. Returns true if the pair can serve another test. */
+  private async clear(): Promise<boolean> {
+    this.oracle = createOracle();
+    this.writers.length = 0;
+    return (await clearHosts(this.hosts)).length === this.hosts.length;
   }
 
   private async close(): Promise<void> {
