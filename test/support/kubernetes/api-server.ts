@@ -6,6 +6,7 @@ import { randomBytes } from 'node:crypto';
 import { cpSync, mkdirSync, readFileSync, renameSync, rmSync, writeFileSync } from 'node:fs';
 import { get } from 'node:https';
 import { join } from 'node:path';
+import { setTimeout as sleep } from 'node:timers/promises';
 
 import { findFreePort } from '../process/nbd-servers.ts';
 import { runOrThrow } from '../process/run.ts';
@@ -14,6 +15,8 @@ import { ensureTool } from './tools.ts';
 
 /** This only catches hangs, so it is generous enough for a busy machine. */
 const START_TIMEOUT_MS = 200_000;
+/** Trades memory for CPU time, because these Go programs spend much of their start collecting garbage. */
+const FEWER_COLLECTIONS = 'GOGC=400';
 
 /** An API server with RBAC. Its only user is an administrator, apart from service accounts. */
 export class ApiServer {
@@ -70,12 +73,12 @@ export class ApiServer {
   /** Runs kubectl as the administrator and returns its stdout. Throws if kubectl fails. */
   kubectl(...args: readonly string[]): Promise<string> {
     const flags = ['--kubeconfig', this.kubeconfig, '--cache-dir', join(this.dir, 'cache')];
-    return runOrThrow(ensureTool('kubectl'), [...flags, ...args]);
+    return runOrThrow('env', [FEWER_COLLECTIONS, ensureTool('kubectl'), ...flags, ...args]);
   }
 
   /** Runs Helm as the administrator and returns its stdout. Throws if Helm fails. */
   helm(...args: readonly string[]): Promise<string> {
-    const settings = [`HOME=${this.dir}`, `KUBECONFIG=${this.kubeconfig}`];
+    const settings = [`HOME=${this.dir}`, `KUBECONFIG=${this.kubeconfig}`, FEWER_COLLECTIONS];
     return runOrThrow('env', [...settings, ensureTool('helm'), ...args]);
   }
 
@@ -150,15 +153,21 @@ export class ApiServer {
       // This plugin refuses pods until a controller has created the default service account.
       '--disable-admission-plugins=ServiceAccount',
     ]);
-    await this.server.waitUntil(() => this.isReady(), START_TIMEOUT_MS);
+    // Each request costs a TLS handshake and runs all of the server's health checks, so a failed one is followed by a pause.
+    const isReady = async (): Promise<boolean> => (await this.isReady()) || sleep(250, false);
+    await this.server.waitUntil(isReady, START_TIMEOUT_MS);
   }
 
   /** Starts a program that the kernel kills if the test process dies. */
   private startProcess(program: string, args: readonly string[]): TestProcess {
-    const child = spawn('setpriv', ['--pdeathsig', 'KILL', program, ...args], {
-      cwd: this.dir,
-      stdio: ['ignore', 'pipe', 'pipe'],
-    });
+    const child = spawn(
+      'setpriv',
+      ['--pdeathsig', 'KILL', 'env', FEWER_COLLECTIONS, program, ...args],
+      {
+        cwd: this.dir,
+        stdio: ['ignore', 'pipe', 'pipe'],
+      },
+    );
     return new TestProcess(this.dir, [], [], child);
   }
 
