@@ -7,14 +7,14 @@ import { formatPeerUri, parseNbdUri, type NbdUri } from '../../core/nbd/uri.ts';
 import { ask, decodeAnswer, encodeMessage } from '../../daemon/devices/peers/messages.ts';
 import { connectNbd } from '../../daemon/nbd/remote/connect.ts';
 import { IS_LONG_RUN, SEED } from '../support/long-run.ts';
-import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
-import { MoveHost, startPair } from '../support/process/move-hosts.ts';
+import { HOST_OPTIONS } from '../support/process/move-fixture.ts';
+import { MoveHost } from '../support/process/move-hosts.ts';
 import { getPeerAddress, joinPeers } from '../support/process/peers.ts';
 import { runSync } from '../support/process/run.ts';
-import { pollUntil } from '../support/util/poll.ts';
+import { SharedHosts } from '../support/process/shared-hosts.ts';
 
 const ID = '00000000000000aa';
-const fixture = useMoveFixture();
+const fixture = new SharedHosts();
 
 /** Sends a message in the HANDOVER option, and returns the answer, or null if there is none. */
 async function send(uri: string, message: object): Promise<unknown> {
@@ -30,6 +30,7 @@ async function send(uri: string, message: object): Promise<unknown> {
 }
 
 it('treats only the holders of the key as peers, even if others may write', async () => {
+  await fixture.discard();
   const a = new MoveHost(join(fixture.dir, 'a'), HOST_OPTIONS);
   const keys = join(fixture.dir, 'keys');
   writeFileSync(keys, `guest:${'17'.repeat(32)}\n`, { mode: 0o600 });
@@ -48,7 +49,7 @@ it('treats only the holders of the key as peers, even if others may write', asyn
 });
 
 it('refuses a request that names an unknown host, a path or an address, or is for another host', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
+  const [a, b] = await fixture.startPair();
   joinPeers(fixture.dir);
   const give = { action: 'give', id: ID, host: 'b', hasWriters: false, epoch: 2 ** 50 };
   for (const message of [
@@ -64,20 +65,8 @@ it('refuses a request that names an unknown host, a path or an address, or is fo
   expect((await a.status()).role).toBe('serve');
 });
 
-it('follows a peer to the address in a reloaded configuration', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
-  await b.kill();
-  await pollUntil(async () => (await a.status()).legs[1]?.state !== 'in-sync');
-  for (const file of [a, b].map(({ dir }) => join(dir, 'dmiod.toml')))
-    writeFileSync(file, readFileSync(file, 'utf8').replace(getPeerAddress('b'), '$&:10811'));
-  a.daemon?.signal('SIGHUP');
-  await b.start();
-  await pollUntil(async () => (await a.status()).state === 'in-sync');
-  expect(await b.ok('move data')).toContain('now served by b');
-});
-
 it('answers random requests without an internal error, and keeps the volume intact', async () => {
-  const [a] = await startPair(fixture.dir, HOST_OPTIONS);
+  const [a] = await fixture.startPair();
   joinPeers(fixture.dir);
   // A valid `give` or `remove` for "data" would rightly stop the volume, so these are sent only to other names.
   const harmless = [
@@ -148,7 +137,7 @@ it('answers random requests without an internal error, and keeps the volume inta
 });
 
 it('takes any answer with a missing or random field for a result or an error', async () => {
-  await startPair(fixture.dir, HOST_OPTIONS);
+  await fixture.startPair();
   joinPeers(fixture.dir);
   const { state } = await ask({ host: 'a', name: 'data' }, { action: 'identify' });
   const changes = fc.tuple(
@@ -161,4 +150,17 @@ it('takes any answer with a missing or random field for a result or an error', a
     const host = 'state' in answer ? answer.state.host : 'refused';
     expect(['a', 'b', 'c', 'd', 'refused']).toContain(host);
   }
+});
+
+it('follows a peer to the address in a reloaded configuration', async () => {
+  const [a, b] = await fixture.startPair();
+  await a.ok(`set data --leg-timeout ${b.leg}=3`);
+  await b.kill();
+  await a.waitForStatus(({ legs }) => legs[1]?.state !== 'in-sync');
+  for (const file of [a, b].map(({ dir }) => join(dir, 'dmiod.toml')))
+    writeFileSync(file, readFileSync(file, 'utf8').replace(getPeerAddress('b'), '$&:10811'));
+  a.daemon?.signal('SIGHUP');
+  await b.start();
+  await a.waitForStatus(({ state }) => state === 'in-sync');
+  expect(await b.ok('move data')).toContain('now served by b');
 });

@@ -19,24 +19,23 @@ import { join } from 'node:path';
 import { call } from '../../cli/client/connection.ts';
 import { needs, OTHER_UID } from '../support/capabilities.ts';
 import { WriteOracle } from '../support/nbd/tagged-writer.ts';
-import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
-import { MoveHost, waitForProgress } from '../support/process/move-hosts.ts';
+import { HOST_OPTIONS } from '../support/process/move-fixture.ts';
+import { type MoveHost, waitForProgress } from '../support/process/move-hosts.ts';
 import { getPeerAddress } from '../support/process/peers.ts';
 import { QemuIo } from '../support/process/qemu-io.ts';
 import { runProgram, runSync } from '../support/process/run.ts';
-import { pollUntil } from '../support/util/poll.ts';
+import { SharedHosts } from '../support/process/shared-hosts.ts';
 
 const MIB = 2 ** 20;
 const CREATE = 'create data --on a b --size 32M';
-const fixture = useMoveFixture();
-
-function startHosts(): Promise<[MoveHost, MoveHost]> {
-  const options = { ...HOST_OPTIONS, clientPort: 10809 };
-  const start = (name: string) => new MoveHost(join(fixture.dir, name), options).start();
-  return Promise.all([start('a'), start('b')]);
-}
+const fixture = new SharedHosts({ ...HOST_OPTIONS, clientPort: 10809 });
 
 const listFiles = ({ dir }: MoveHost): string[] => readdirSync(join(dir, 'legs'));
+
+/** Lets the mirror give up the leg on `host` early. Call this only right before that leg is lost. */
+async function shortenTimeout(server: MoveHost, host: MoveHost): Promise<void> {
+  await server.ok(`set data --leg-timeout peer://${host.name}/data.leg=3`);
+}
 
 /** Runs qemu-io commands on the volume, all of which must succeed. */
 async function runIo(host: MoveHost, ...commands: string[]): Promise<void> {
@@ -46,7 +45,7 @@ async function runIo(host: MoveHost, ...commands: string[]): Promise<void> {
 }
 
 it('creates, grows, moves and deletes a volume with one command each', async () => {
-  const [a, b] = await startHosts();
+  const [a, b] = await fixture.start();
   await a.ok(CREATE);
   const options = { exclusive: true, onPeerLoss: 'wait-for-fence' };
   expect(await b.status()).toMatchObject({ role: 'forward', conditions: [], options });
@@ -71,20 +70,20 @@ it('creates, grows, moves and deletes a volume with one command each', async () 
 });
 
 it('fails a truncated leg file, although the next superblock update would restore its size', async () => {
-  const [a, b] = await startHosts();
-  await a.ok(CREATE);
+  const [a, b] = await fixture.start();
+  await a.createVolume();
   await runIo(a, 'write -P 1 0 1M');
   truncateSync(join(b.dir, 'legs/data.img'));
   // The two updates write both copies of the superblock.
   for (const flag of ['--no-verify-reads', '--verify-reads']) await a.dmio(`set data ${flag}`);
-  await pollUntil(async () => (await a.status()).state === 'degraded');
+  await a.waitForStatus(({ state }) => state === 'degraded');
   expect((await a.status()).legs[1]?.state).not.toBe('in-sync');
   await runIo(a, 'read -P 1 0 1M');
 });
 
 it('adds and enlarges the snapshot store by itself', async () => {
-  const [a] = await startHosts();
-  await a.ok(CREATE);
+  const [a] = await fixture.start();
+  await a.createVolume();
   await runIo(a, 'write -P 1 0 16M');
   await a.ok('snapshot create data@x');
   await runIo(a, 'write -P 2 0 16M');
@@ -93,7 +92,7 @@ it('adds and enlarges the snapshot store by itself', async () => {
 });
 
 it('continues an interrupted creation, and never overwrites the legs of a removed volume', async () => {
-  const [a, b] = await startHosts();
+  const [a, b] = await fixture.start();
   // A directory in place of the temporary file keeps a host from recording its device.
   for (const { dir } of [a, b]) {
     const blocker = join(dir, 'state/devices/data.json.tmp');
@@ -114,7 +113,7 @@ it('continues an interrupted creation, and never overwrites the legs of a remove
 });
 
 it('overwrites the legs of a removed volume only after zero-superblock', async () => {
-  const [a, b] = await startHosts();
+  const [a, b] = await fixture.start();
   await a.ok(CREATE);
   await runIo(a, 'write -P 7 0 4k');
   expect((await b.dmio('zero-superblock peer://b/data.leg --force')).code).not.toBe(0);
@@ -127,11 +126,12 @@ it('overwrites the legs of a removed volume only after zero-superblock', async (
 });
 
 it('refuses bad input and an unreachable host, and completes a forced deletion later', async () => {
-  const [a, b] = await startHosts();
+  const [a, b] = await fixture.start();
   for (const args of ['a b', 'a a --size 1M', 'a x --size 1M', 'a b/../x --size 1M'])
     expect([args, (await a.dmio(`create data --on ${args}`)).code]).toEqual([args, 2]);
   expect((await a.dmio('create data --on a c --size 1M')).stderr).toContain('cannot reach host c');
   await a.ok(CREATE);
+  await shortenTimeout(a, b);
   await b.kill();
   expect((await a.dmio('remove data --delete-legs')).stderr).toContain('cannot reach host b');
   expect(await a.ok('remove data --delete-legs --force')).toContain('b/data.leg was not deleted');
@@ -142,8 +142,9 @@ it('refuses bad input and an unreachable host, and completes a forced deletion l
 });
 
 it('advises replacing a lost leg immediately after a move', async () => {
-  const [a, b] = await startHosts();
-  await a.ok(CREATE);
+  const [a, b] = await fixture.start();
+  await a.createVolume();
+  await shortenTimeout(a, a);
   await a.ok('remove data.leg --force');
   await runIo(a, 'write 0 4k');
   await call(b.control, 'move', { name: 'data' });
@@ -151,7 +152,7 @@ it('advises replacing a lost leg immediately after a move', async () => {
 });
 
 it('uses an exported disk as a leg, hides all legs from clients, and replaces a lost file', async () => {
-  const [a, b] = await startHosts();
+  const [a, b] = await fixture.start();
   await a.ok('create data --on a/disk b --size 32M');
   await runIo(a, 'write -P 7 0 4k');
   const canOpen = (host: string, name: string): boolean =>
@@ -168,7 +169,7 @@ it('uses an exported disk as a leg, hides all legs from clients, and replaces a 
   expect((await a.dmio(replace)).stderr).toContain('Mount its disk');
   mkdirSync(join(b.dir, 'legs'));
   await a.ok(replace);
-  await pollUntil(async () => (await a.status()).state === 'in-sync');
+  await a.waitForStatus(({ state }) => state === 'in-sync');
   expect((await b.read('data.leg'))[0]).toBe(7);
   expect(await a.ok('remove data --delete-legs')).toContain('peer://a/disk was not deleted');
   expect((await a.read('disk'))[0]).toBe(7);
@@ -188,9 +189,9 @@ describe('a full host', () => {
   afterEach(() => void runSync(fixture.dir, 'umount', '-l', 'b/legs'));
 
   it('is refused by name, and nothing is left half done', async () => {
-    const [a, b] = await startHosts();
+    const [a, b] = await fixture.start();
     mountSmallDisk(b);
-    await a.ok(CREATE);
+    await a.createVolume();
     writeFileSync(join(b.dir, 'legs/filler'), Buffer.alloc(56 * MIB));
     for (const line of ['create more --on a b --size 32M', 'resize data 64M'])
       expect((await a.dmio(line)).stderr).toMatch(/host b.* to spare/);
@@ -199,7 +200,7 @@ describe('a full host', () => {
   });
 
   it('fails only the writes that find no space if it has the last leg, and reports that', async () => {
-    const [a, b] = await startHosts();
+    const [a, b] = await fixture.start();
     mountSmallDisk(b);
     await a.ok('create data --on b --size 32M');
     runSync(b.dir, 'fallocate', '--length', '63M', 'legs/filler');
@@ -218,7 +219,7 @@ describe('in a directory to which other users can write', () => {
   needs('chown');
 
   it("creates no leg file through another user's link", async () => {
-    const [a] = await startHosts();
+    const [a] = await fixture.start();
     const [legs, victim] = [join(a.dir, 'legs'), join(fixture.dir, 'victim')];
     mkdirSync(legs);
     chmodSync(legs, 0o777);
@@ -242,7 +243,7 @@ describe('a volume on disks', () => {
   afterEach(() => runProgram('losetup', '--detach', ...disks));
 
   it('gives a new disk a label, and a plain one after a move', async () => {
-    const hosts = await startHosts();
+    const hosts = await fixture.start();
     const [a, b] = hosts;
     for (const host of hosts) {
       const image = join(host.dir, 'loop.img');
@@ -250,18 +251,18 @@ describe('a volume on disks', () => {
       truncateSync(image, 8 * MIB);
       const disk = runProgram('losetup', '--find', '--show', image);
       disks.push(disk);
-      await host.ok(`create loop --linear ${disk}`);
+      await call(host.control, 'create', { name: 'loop', linear: disk });
     }
     await a.ok(
       'create data --mirror peer://a/loop peer://b/loop --from peer://a/loop --on-peer-loss wait-for-fence',
     );
-    await a.ok('wait data --in-sync');
-    await b.ok('create data --forward a');
+    await a.waitForSync();
+    await b.forward();
     await b.ok('move data');
     const { legs, labelAdvice } = await a.status();
     expect(legs.map(({ label }) => label)).toEqual(['absent', 'present']);
     await a.ok(labelAdvice?.command?.replace('dmio ', '') ?? 'no command');
-    await a.ok('wait data --in-sync');
+    await a.waitForSync();
     await a.ok('move data');
     await runIo(b, 'read -P 7 0 1M');
     for (const { dir } of hosts) {
