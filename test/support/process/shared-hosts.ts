@@ -93,7 +93,8 @@ export class SharedHosts {
 
 /** Removes the devices, files and log lines of a test, and returns the hosts that are then as good as new. */
 export async function clearHosts(hosts: readonly MoveHost[]): Promise<MoveHost[]> {
-  if (hosts.some(({ daemon }) => daemon?.stderr.includes('config file reloaded'))) return [];
+  if (hosts.some(({ daemon }) => daemon?.stderr.includes('config file reloaded') === true))
+    return [];
   const running = hosts.filter(isRunning);
   for (const target of REMOVAL_ORDER)
     await Promise.all(running.map((host) => removeDevices(host, target)));

@@ -67,7 +67,7 @@ export class WitnessPair {
       await pair.waitForHealth();
       await test(pair);
       await pair.audit();
-      return memberCount === 1 && pair.clear();
+      return memberCount === 1 && (await pair.clear());
     };
     let timer: NodeJS.Timeout | undefined;
     const timeout = new Promise<never>((_, reject) => {
