@@ -11,6 +11,7 @@
 
 import { crc32c } from '../../base/crc32c.ts';
 import { ERRNO } from '../../base/errno.ts';
+import { getInt32View } from '../../base/int32-view.ts';
 import { SECTOR_SIZE, sectorsToBytes } from '../../base/units.ts';
 import type { BlockDevice } from '../../block/device.ts';
 import { getWholeDevice } from '../../block/offset-device.ts';
@@ -56,9 +57,7 @@ export function* readLabel(client: DmIoClient, device: BlockDevice): Task<Label 
   const expected = encodeLabel([]);
   const differing = [...Array(LABEL_SECTORS).keys()].filter(
     (sector) =>
-      isReadable(sector) &&
-      !RECORD_SECTORS.includes(sector) &&
-      !isSame(getSector(found, sector), getSector(expected, sector)),
+      isReadable(sector) && !RECORD_SECTORS.includes(sector) && !isSame(found, expected, sector, 1),
   );
   const hasLostRecords = sizes.length === 0 && RECORD_SECTORS.every(isReadable);
   if (hasLostRecords || differing.some((sector) => sector > 0))
@@ -122,7 +121,7 @@ export function* writeLabel(
     const listed = errno === ERRNO.OK ? decodeRecord(getSector(bytes, recordSector - sector)) : [];
     const label = encodeLabel(sizes.every((size) => listed.includes(size)) ? listed : sizes);
     const half = label.subarray(sectorsToBytes(sector), sectorsToBytes(sector + halfSectors));
-    if (errno === ERRNO.OK && isSame(bytes, half)) continue;
+    if (errno === ERRNO.OK && isSame(bytes, half, 0, halfSectors)) continue;
     const writeErrno = yield* writeRange(client, disk, sector, half);
     if (writeErrno !== ERRNO.OK) return writeErrno;
   }
@@ -172,7 +171,11 @@ function getSector(bytes: Uint8Array, sector: number): Uint8Array {
   return bytes.subarray(sectorsToBytes(sector), sectorsToBytes(sector + 1));
 }
 
-function isSame(one: Uint8Array, other: Uint8Array): boolean {
-  for (let i = 0; i < one.length; i += 1) if (one[i] !== other[i]) return false;
+/** Returns whether both buffers have the same content in a range of sectors. */
+function isSame(one: Uint8Array, other: Uint8Array, sector: number, sectors: number): boolean {
+  const [words, otherWords] = [getInt32View(one), getInt32View(other)];
+  const end = sectorsToBytes(sector + sectors) / 4;
+  for (let i = sectorsToBytes(sector) / 4; i < end; i += 1)
+    if (words[i] !== otherWords[i]) return false;
   return true;
 }
