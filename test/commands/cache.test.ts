@@ -54,7 +54,8 @@ it.each([
 
 it('keeps the cache mode across a restart', async () => {
   createSparseFile('c.img', MIB);
-  await start();
+  // With io_uring, even a cached leg has a descriptor with O_DIRECT, for background reads.
+  await start('engine = "node"');
   await ok('create data --mirror a.img b.img --size 1M --cache a.img=none');
   expect(isDirect(path('a.img'))).toBe(true);
   await ok('create single --linear c.img --cache none');

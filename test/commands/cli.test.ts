@@ -6,6 +6,7 @@ import { chmodSync, mkdirSync, readFileSync, statSync, writeFileSync } from 'nod
 import { makeProgram } from '../../cli/program.ts';
 import { VERSION } from '../../core/control/version.ts';
 import { RawClient } from '../support/nbd/raw-client.ts';
+import { effectiveEngine } from '../support/process/programs.ts';
 import { runSync } from '../support/process/run.ts';
 import {
   MIB,
@@ -170,7 +171,7 @@ describe('a linear device', () => {
 
 it('prints versions, and reports usage errors without a daemon', async () => {
   await start();
-  const versionInfo = `protocol 1, engine node, Node ${process.version}, pid ${process.pid}`;
+  const versionInfo = `protocol 1, engine ${effectiveEngine()}, Node ${process.version}, pid ${process.pid}`;
   expect(await ok('version')).toBe(`dmio     ${VERSION}\ndmiod    ${VERSION} (${versionInfo})\n`);
   await stop();
   expect(await dmio('version')).toMatchObject({ code: 3, stdout: `dmio     ${VERSION}\n` });

@@ -43,7 +43,7 @@ it('prints the code of an error', async () => {
 });
 
 it('prints the code of an error that arises in the I/O thread of a device', async () => {
-  await start('engine = "auto"');
+  await start();
   await ok('create data --mirror a.img b.img --size 1M');
   expect(await expectJsonError('leg fail data c.img')).toMatchObject({
     code: 'no-leg',

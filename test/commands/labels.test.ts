@@ -1,10 +1,12 @@
 // Tests the label in front of the data of a disk (core/mirror/format.md), on loop devices.
-import { cpSync, mkdirSync, readFileSync, rmSync, truncateSync, writeFileSync } from 'node:fs';
+import { readdirSync, readFileSync, rmSync, truncateSync, writeFileSync } from 'node:fs';
+import { join } from 'node:path';
 
 import { isWriteOp } from '../../core/block/op.ts';
 import { LABEL_SECTORS } from '../../core/mirror/format/layout.ts';
 import { FileDevice } from '../../daemon/host/files/file-device.ts';
 import { needs } from '../support/capabilities.ts';
+import { captureDirectory, FileImage } from '../support/daemon/file-image.ts';
 import {
   MIB,
   createSparseFile,
@@ -18,6 +20,7 @@ import {
   ok,
   overwrite,
   path,
+  readLegData,
   restart,
   start,
   status,
@@ -29,6 +32,8 @@ import { serveWithBadSector } from '../support/process/bad-sector.ts';
 import { runOrThrow, runProgram, runSync } from '../support/process/run.ts';
 
 const RECORD_OFFSETS = [4096, MIB / 2];
+/** Only the node engine sends every write through a `FileDevice` of this thread, where a test can intercept it. */
+const OBSERVABLE_WRITES = 'engine = "node"';
 
 const loops: string[] = [];
 afterEach(async () => {
@@ -117,7 +122,7 @@ describe('a new disk', () => {
 
   it('can have 4 KiB sectors', async () => {
     const disks = ['a', 'b'].map((name) => createDisk(name, 8, '--sector-size', '4096'));
-    await start('engine = "auto"');
+    await start();
     await ok('create data --mirror', ...disks);
     await write(7, 0, 1);
     await restart();
@@ -188,7 +193,7 @@ describe('a new disk', () => {
   it('gets a label through the dmiod that exports it, whereas a file does not', async () => {
     const disk = createDisk('a');
     createSparseFile('b', 8 * MIB);
-    await start('engine = "auto"');
+    await start();
     await ok(`create disk --linear ${disk}`);
     await ok('create file --linear b');
     await ok(`create data --mirror ${exportUri('disk')} ${exportUri('file')}`);
@@ -226,7 +231,7 @@ describe('an enlarged disk', () => {
   });
 
   it('is assembled without a record after a power cut that follows the update of its label', async () => {
-    const [a, b] = await createMirror();
+    const [a, b] = await createMirror(OBSERVABLE_WRITES);
     enlarge('a', a, 12);
     enlarge('b', b, 12);
     let labelWrites = 0;
@@ -296,9 +301,9 @@ describe('an overwritten label', () => {
   };
 
   /** Runs a program on the disk, and returns what the disk holds then. */
-  function reuse(disk: string, program: keyof typeof REUSES): Buffer {
+  function reuse(disk: string, program: keyof typeof REUSES): FileImage {
     runProgram('sh', '-c', `${REUSES[program].replace('DISK', disk)} && sync ${disk}`);
-    return readFileSync(disk);
+    return new FileImage(disk);
   }
 
   it.each(Object.keys(REUSES) as (keyof typeof REUSES)[])(
@@ -310,7 +315,7 @@ describe('an overwritten label', () => {
       await start();
       await write(8, 1, 1);
       await expectRefused(5, /--force/, `leg re-add data ${a}`);
-      expect(readFileSync('a').equals(content)).toBe(true);
+      expect(content.matches('a')).toBe(true);
       expect((await status()).conditions[0]?.command).toBe(`dmio leg re-add data ${a} --force`);
       await ok(`leg re-add data ${a} --force`);
       await waitForSync();
@@ -343,7 +348,8 @@ describe('an overwritten label', () => {
   it('is left alone by zero-superblock', async () => {
     const [a] = await createMirror();
     await ok('remove data');
-    const head = reuse(a, 'sfdisk').subarray(0, MIB);
+    reuse(a, 'sfdisk');
+    const head = readMib(a, 0);
     await ok(`zero-superblock ${a}`);
     expect(readMib(a, 0).equals(head)).toBe(true);
   });
@@ -357,7 +363,7 @@ describe('an overwritten label', () => {
     await write(8, 1, 1);
     await expectRefused(5, /has lost its label/, `leg re-add data ${a}`);
     await stop();
-    expect(readFileSync('a').equals(content)).toBe(true);
+    expect(content.matches('a')).toBe(true);
   });
 
   it('on every disk leaves the data to --read-only and --adopt', async () => {
@@ -368,10 +374,7 @@ describe('an overwritten label', () => {
     await ok(`assemble ${a} ${b} --read-only`);
     await expectPattern(7, 0, 1);
     await ok('remove data');
-    expect(contents.map((content, i) => content.equals(readFileSync(i ? 'b' : 'a')))).toEqual([
-      true,
-      true,
-    ]);
+    expect(contents.map((content, i) => content.matches(i ? 'b' : 'a'))).toEqual([true, true]);
     await ok(`assemble ${a} ${b} --adopt ${b}`);
     await write(8, 1, 1);
     await restart();
@@ -401,7 +404,7 @@ describe('a plain disk', () => {
   it('gets a label through the dmiod that exports it', async () => {
     const [a, b] = [createDisk('a'), createDisk('b')];
     writeFileSync(a, Buffer.alloc(MIB, 7));
-    await start('engine = "auto"');
+    await start();
     await ok(`create a --linear ${a}`);
     await ok(`create b --linear ${b}`);
     const legs = `${exportUri('a')} ${exportUri('b')} --from ${exportUri('a')}`;
@@ -453,32 +456,33 @@ describe('a plain disk', () => {
     const [a, b] = await createFromPlainDisk();
     // A cut can fall after the other disk has recorded the re-add, but before the first one has a superblock.
     // With automatic re-adds, the status gives the command for that only after the first attempt has been refused.
-    await restart('auto-re-add = false');
+    await restart(`${OBSERVABLE_WRITES}\nauto-re-add = false`);
     await write(8, 2, 1);
-    const plain = readFileSync('a').subarray(0, 3 * MIB);
-    const cuts: string[] = [];
+    const plain = new FileImage('a', 3 * MIB);
+    const cuts: FileImage[][] = [];
     const { submit } = FileDevice.prototype;
     FileDevice.prototype.submit = function (bio) {
-      if (isWriteOp(bio.op) && [a, b].includes(this.name))
-        cuts.push(saveHost(`cut-${cuts.length}`));
+      if (isWriteOp(bio.op) && [a, b].includes(this.name)) cuts.push(captureDirectory('.'));
       submit.call(this, bio);
     };
     await followLabelAdvice().finally(() => (FileDevice.prototype.submit = submit));
 
     let state: string | undefined;
-    for (const cut of cuts) {
-      // Other programs find either the label or the whole plain image.
-      const image = readFileSync(`${cut}/a`);
-      if (image[0] === 7) expect(image.subarray(0, 3 * MIB).equals(plain)).toBe(true);
+    for (const [cut, images] of cuts.entries()) {
       await stop();
-      restoreHost(cut, { a, b });
-      await start();
+      restoreHost(images);
+      // Writes that are submitted together see the same state, which needs only one check.
+      const next = cuts[cut + 1];
+      if (next?.length === images.length && next.every((image) => image.matches())) continue;
+      // Other programs find either the label or the whole plain image.
+      if (readLegData('a', 1)[0] === 7) expect(plain.matches()).toBe(true);
+      await start('auto-re-add = false');
       await expectIo('data', 'read -P 7 0 2M', 'read -P 8 2M 1M');
       [state] = await listStates();
       if (state !== 'in-sync' && state !== 'resyncing') await followLegAdvice();
       await waitForSync();
       if ((await listLabels())[0] !== 'present') await followLabelAdvice();
-      const data = (file: string): Buffer => readFileSync(file).subarray(MIB, 5 * MIB);
+      const data = (file: string): Buffer => readLegData(file, 5 * MIB).subarray(MIB);
       expect({ cut, isEqual: data('a').equals(data('b')) }).toEqual({ cut, isEqual: true });
       // The rest is an ordinary resync.
       if (state === 'resyncing') break;
@@ -496,16 +500,10 @@ describe('a plain disk', () => {
     await ok(command, '--force');
   }
 
-  function saveHost(dir: string): string {
-    mkdirSync(dir);
-    runSync('.', 'cp', '-a', '--sparse=always', 'a', 'b', 'state', dir);
-    return dir;
-  }
-
-  function restoreHost(dir: string, disks: Readonly<Record<string, string>>): void {
-    rmSync('state', { recursive: true });
-    cpSync(`${dir}/state`, 'state', { recursive: true });
-    for (const [name, disk] of Object.entries(disks))
-      runProgram('dd', `if=${path(dir)}/${name}`, `of=${disk}`, 'bs=1M', 'oflag=direct');
+  /** Returns the disks and the state directory to the moment of a cut. */
+  function restoreHost(cut: readonly FileImage[]): void {
+    for (const entry of readdirSync('state', { recursive: true, withFileTypes: true }))
+      if (entry.isFile()) rmSync(join(entry.parentPath, entry.name));
+    for (const image of cut) image.restore();
   }
 });

@@ -3,12 +3,13 @@
 // The device record is the JSON file in the daemon's state directory that lists a device's legs and
 // options. A `TaggedWriter` is a client that keeps writing, and its `WriteOracle` knows which
 // contents each block may have.
-import { existsSync, linkSync, mkdirSync, readFileSync, rmSync, rmdirSync } from 'node:fs';
+import { existsSync, linkSync, mkdirSync, rmSync, rmdirSync } from 'node:fs';
 
 import { Prng } from '../support/util/prng.ts';
 import type { LegAddReport } from '../../core/control/status.ts';
 import { runSync } from '../support/process/run.ts';
 import { WriteOracle, TaggedWriter } from '../support/nbd/tagged-writer.ts';
+import { FileImage } from '../support/daemon/file-image.ts';
 import {
   MIB,
   DEVICE_BYTES,
@@ -53,7 +54,7 @@ function makeFilesystem(name: string, mib: number): void {
 }
 
 it('changes legs under traffic without client errors, and keeps the new legs across a restart', async () => {
-  await start('engine = "auto"\n');
+  await start();
   await create('--checksums', 'off');
   const oracle = new WriteOracle(DEVICE_BYTES);
   const client = await TaggedWriter.start(path('nbd.sock'), 'data', oracle, new Prng(7));
@@ -84,7 +85,7 @@ it('changes legs under traffic without client errors, and keeps the new legs acr
 describe('a re-added leg', () => {
   it('receives only the regions that it missed', async () => {
     await startMirror();
-    await write(1, 0, 16);
+    await expectIo('data', 'write -P 1 3M 1M', 'write -P 1 8M 1M', 'write -P 1 12M 1M', 'flush');
     await ok('leg fail data b.img');
     // Plant markers that show which regions get copied. Restore the modification time, so that the
     // daemon does not notice the writes.
@@ -144,7 +145,9 @@ describe('a re-added leg', () => {
 });
 
 it('completes a leg replacement that a crash interrupted', async () => {
-  await startMirror();
+  // An I/O thread would finish the resync while `kill` reads the files.
+  await start('engine = "node"');
+  await create();
   await write(3, 0, 16);
   await ok('leg replace data 0 n.img --create');
   await kill();
@@ -180,7 +183,8 @@ describe('a leg command is refused with a one-line error and changes nothing', (
     makeFilesystem('fs.img', 16);
     linkSync('a.img', 'link.img');
     mkdirSync('dir');
-    const before = [await legStates(), readFileSync('fs.img').toString('latin1')];
+    const before = await legStates();
+    const filesystem = new FileImage('fs.img');
     await expectError({ code: 'no-device', message: /nope/ }, 'leg add nope x.img');
     for (const [leg, line] of [
       ['7', 'fail data 7'],
@@ -203,8 +207,8 @@ describe('a leg command is refused with a one-line error and changes nothing', (
       [2, /missing required argument/, 'add data'],
     ];
     for (const [code, message, line] of refusals) await expectRefused(code, message, `leg ${line}`);
-    const after = [await legStates(), readFileSync('fs.img').toString('latin1')];
-    expect(after.join() === before.join()).toBe(true);
+    expect(await legStates()).toEqual(before);
+    expect(filesystem.matches()).toBe(true);
     expect(existsSync('x.img')).toBe(false);
     // The refused commands must not have left the leg locked.
     await ok('leg add data fs.img --force');

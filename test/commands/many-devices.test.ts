@@ -10,6 +10,7 @@ import { SILENT_LOG } from '../../core/base/ports.ts';
 import type { DeviceStatus, EventStatus } from '../../core/control/status.ts';
 import { ChangeNotifier } from '../../daemon/devices/change-notifier.ts';
 import { AutoReAdd } from '../../daemon/devices/membership/auto-re-add.ts';
+import { DEFAULT_SERVER_LIMITS } from '../../daemon/nbd/server/limits.ts';
 import { reportHealth } from '../../daemon/service/systemd-status.ts';
 import { getDaemon, ok, path, start, stop } from '../support/daemon/in-process.ts';
 import { makeDeviceStatus, makeLegStatus } from '../support/daemon/status-builders.ts';
@@ -33,7 +34,8 @@ class FakeDevices {
 }
 
 it('accepts the two connections of each of 500 remote legs from one client', async () => {
-  await start();
+  // Restore the product's default, which `start` lowers.
+  await start(`[limits]\nconnections = ${DEFAULT_SERVER_LIMITS.maxConnections}\n`);
   await ok('create data --linear data.img --size 1M');
   const address = { kind: 'unix', path: path('nbd.sock') } as const;
   const clients = await Promise.all(

@@ -141,7 +141,8 @@ it('reports that the snapshot store is loading, and makes clients of a snapshot 
   await stop();
   let load: (() => void) | undefined;
   SnapshotLayer.open = (...args) => (load = () => openLayer(...args));
-  const started = start();
+  // The node engine opens the layer in this thread, where the replacement above applies.
+  const started = start('engine = "node"');
   await pollUntil(() => load !== undefined && existsSync('control.sock'), { intervalMs: 1 });
   const client = connect('data@mon');
   const cause = { code: 'starting' };

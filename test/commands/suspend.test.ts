@@ -23,7 +23,7 @@ import { expectError } from '../support/daemon/command-error.ts';
 
 describe('suspend and resume', () => {
   it('block client I/O without errors, and show the state', async () => {
-    await start('engine = "auto"\n');
+    await start();
     await ok('create d --mirror a b --size 8M --assume-clean');
     await expectIo('d', 'write -P 7 0 1M');
     await ok('suspend d');
@@ -32,7 +32,7 @@ describe('suspend and resume', () => {
     let isDone = false;
     const before = readFileSync('a');
     const client = expectIo('d', 'write -P 8 1M 1M', 'read -P 7 0 1M').then(() => (isDone = true));
-    await waitUntil(async () => (await status('d')).connections === 1, 'd');
+    await waitUntil(async () => (await status('d')).connections === 1);
     expect(readFileSync('a').equals(before)).toBe(true);
     expect(isDone).toBe(false);
     await ok('resume d');
@@ -51,7 +51,6 @@ describe('suspend and resume', () => {
     const clients = [expectIo('d', 'write -P 9 0 1M'), expectIo('e', 'write -P 9 0 1M')];
     await waitUntil(
       async () => (await status('d')).connections === 1 && (await status('e')).connections === 1,
-      'd',
     );
     await ok('remove d --force');
     await clients[0];
@@ -82,7 +81,7 @@ describe('the resize of a linear device', () => {
   });
 
   it('never causes client errors or wrong data under traffic', async () => {
-    await start('engine = "auto"\n');
+    await start();
     await ok('create d --linear a --size 8M');
     const oracle = new WriteOracle(8 * MIB);
     const client = await TaggedWriter.start(path('nbd.sock'), 'd', oracle, new Prng(1));

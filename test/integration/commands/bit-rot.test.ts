@@ -90,9 +90,8 @@ async function expectCorruptionRepaired(scenario: Scenario): Promise<void> {
     return `write -P ${prng.between(1, 255)} ${first * BLOCK} ${blocks * BLOCK}`;
   });
   await expectIo(name, `write -P 1 0 ${BYTES}`, ...writes, 'flush');
-  await waitUntil(
-    async () => (await ok(`examine ${corruptLeg}`)).includes('4 MiB of 4 MiB covered'),
-    name,
+  await waitUntil(async () =>
+    (await ok(`examine ${corruptLeg}`)).includes('4 MiB of 4 MiB covered'),
   );
 
   const expected = readLegData(goodLeg, BYTES);

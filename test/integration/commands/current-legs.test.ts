@@ -17,7 +17,7 @@ import {
 } from '../../support/daemon/in-process.ts';
 
 beforeEach(async () => {
-  await start('engine = "auto"');
+  await start();
   await ok('create data --mirror a b --size 4M');
   await expectIo('data', 'write -P 7 0 1M');
   await ok('remove data');

@@ -25,7 +25,6 @@ import {
   write,
 } from '../../support/daemon/in-process.ts';
 
-const CONFIG = 'engine = "auto"';
 const READ = 'read -P 7 4M 4k';
 
 /** Runs the I/O commands, and then gives `leg` its earlier data and checksums. */
@@ -35,7 +34,7 @@ async function dropWrites(leg: string, ...commands: string[]): Promise<void> {
   if (area === null) throw new Error('the leg has no checksum area');
   const before = readFileSync(leg).subarray(0, (area.firstSector + area.sectors) * 512);
   await expectIo('data', ...commands);
-  await restart(CONFIG);
+  await restart();
   writeFileSync(leg, before, { flag: 'r+' });
 }
 
@@ -51,10 +50,10 @@ async function followAdvice(leg: string): Promise<void> {
 }
 
 beforeEach(async () => {
-  await start(CONFIG);
+  await start();
   await ok('create data --mirror a.img b.img --size 16M --snapshot-space 0');
   await write(7, 4, 4);
-  await restart(CONFIG);
+  await restart();
 });
 
 it.each([
@@ -80,7 +79,7 @@ it('keeps both versions across a restart, a repair and the absence of a leg', as
   await expectIo('data', 'write -P 9 4100k 4k');
   await stop();
   expect((await dmio('verify a.img')).code).toBe(13);
-  await start(CONFIG);
+  await start();
   await reAddLeg('b.img');
   await waitForSync();
   expect((await dmio('scrub data --repair')).code).toBe(13);
@@ -91,10 +90,10 @@ it('keeps both versions across a restart, a repair and the absence of a leg', as
 it('keeps both versions if a crash leaves their region dirty', async () => {
   await dropWrites('a.img', 'write -P 8 4100k 4k');
   await expectUnreadable('read -P 8 4100k 4k');
-  await restart(CONFIG);
+  await restart();
   await expectIo('data', 'write -P 9 4M 4k');
   await kill();
-  await start(CONFIG);
+  await start();
   await waitForSync();
   expect((await dmio('scrub data --repair')).code).toBe(13);
   await followAdvice('b.img');
@@ -125,7 +124,7 @@ it('erases the former content of a new leg at a bad block, and never accepts it'
   writeFileSync('c.img', Buffer.alloc(statSync('a.img').size, 'f'));
   await ok('resync data --pause');
   await ok('leg add data c.img --force');
-  await restart(CONFIG);
+  await restart();
   await waitForSync();
   expect(readLegData('c.img').includes('f')).toBe(false);
   expect((await dmio('scrub data --repair --from c.img --accept-data-loss')).code).toBe(13);

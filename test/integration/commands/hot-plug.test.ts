@@ -1,11 +1,12 @@
 // Tests disks that vanish, return, appear late or are reused. The disks are loop devices, and the
 // tests create the links that udev would. test/system/vm-extra/disks.test.ts does the same with udev and SCSI.
 import { execFile } from 'node:child_process';
-import { copyFileSync, mkdirSync, readFileSync, rmSync, statSync, symlinkSync } from 'node:fs';
+import { copyFileSync, mkdirSync, rmSync, statSync, symlinkSync } from 'node:fs';
 import { join } from 'node:path';
 import { promisify } from 'node:util';
 
 import { needs } from '../../support/capabilities.ts';
+import { FileImage } from '../../support/daemon/file-image.ts';
 import {
   MIB,
   createSparseFile,
@@ -70,7 +71,7 @@ function unplug(image: string): void {
   const { node, link } = disks.get(image) ?? { node: '', link: null };
   disks.delete(image);
   if (link !== null) rmSync(link);
-  runProgram('python3', '-c', EMPTY_LOOP_DEVICE, node);
+  runProgram('python3', '-IS', '-c', EMPTY_LOOP_DEVICE, node);
 }
 
 /** Creates the mirror "data" on the disks a and b, and fills its ninth MiB with 7. */
@@ -100,7 +101,7 @@ function reuse(disk: string): void {
   runProgram('mkfs.ext4', '-qF', '-E', 'nodiscard', disk, '4M');
 }
 
-const readHead = (image: string): Buffer => readFileSync(path(image)).subarray(0, 10 * MIB);
+const readHead = (image: string): FileImage => new FileImage(path(image), 10 * MIB);
 const listLegs = async (): Promise<readonly string[]> =>
   (await status()).legs.map(({ leg, state }) => `${leg} ${state}`);
 const waitForState = (state: string): Promise<void> =>
@@ -129,7 +130,7 @@ describe('a disk that is disconnected', () => {
       const b = plug('b');
       await waitForSync();
       expect(await listLegs()).toEqual([`${a} in-sync`, `${b} in-sync`]);
-      expect(readHead('b').equals(readHead('a'))).toBe(true);
+      expect(readHead('a').matches('b')).toBe(true);
     },
   );
 
@@ -146,7 +147,7 @@ describe('a disk that is disconnected', () => {
   it('is replaced by a blank disk of the same name, which starts without errors', async () => {
     const slot = path('slot');
     symlinkSync(plug('b'), slot);
-    await start('engine = "auto"\nre-add-delay = 0.1');
+    await start('re-add-delay = 0.1');
     await ok('create data --assume-clean --mirror', plug('a'), slot);
     const command = `leg replace data ${slot} ${slot}`;
     await expectRefused(5, /already part of data/, command);
@@ -160,7 +161,7 @@ describe('a disk that is disconnected', () => {
     await ok(command);
     await waitForSync();
     expect((await status()).legs[1]?.errors).toMatchObject({ read: 0, write: 0, flush: 0 });
-    expect(readHead('c').equals(readHead('a'))).toBe(true);
+    expect(readHead('a').matches('c')).toBe(true);
   });
 
   it('leaves a returning disk alone while the only in-sync disk is gone', async () => {
@@ -174,7 +175,7 @@ describe('a disk that is disconnected', () => {
   });
 
   it('restarts the mirror if all disks had gone', async () => {
-    await createOnDisks(undefined, 'engine = "auto"');
+    await createOnDisks();
     unplug('a');
     unplug('b');
     expect(await runIo('data', 'write -P 9 0 4k')).toHaveLength(1);
@@ -265,10 +266,10 @@ describe('a reused disk', () => {
     return text;
   }
 
-  async function expectLeftAlone(index: number, image: string, content: Buffer): Promise<void> {
+  async function expectLeftAlone(index: number, image: string, content: FileImage): Promise<void> {
     await waitForOtherData();
     await expectPattern(7, 8, 1);
-    expect(readHead(image).equals(content)).toBe(true);
+    expect(content.matches(image)).toBe(true);
     await ok(`leg re-add data ${index} --force`);
     await waitForSync();
     await ok('scrub data --dry-run');
@@ -300,10 +301,10 @@ describe('a reused disk', () => {
     const content = readHead('b');
     const link = disks.get('b')?.link ?? '';
     await expectRefused(5, `name the disk as ${link}`, 'leg re-add data --force', old);
-    expect(readHead('b').equals(content)).toBe(true);
+    expect(content.matches('b')).toBe(true);
     await ok('leg re-add data --force', link);
     await waitForSync();
-    expect(readHead('b').equals(readHead('a'))).toBe(true);
+    expect(readHead('a').matches('b')).toBe(true);
   });
 
   it('does not start the mirror, which waits for the good disk', async () => {
@@ -328,7 +329,7 @@ describe('a reused disk', () => {
     await start();
     await ok('leg re-add data', b);
     await waitForSync();
-    expect(readHead('b').equals(readHead('a'))).toBe(true);
+    expect(readHead('a').matches('b')).toBe(true);
   });
 });
 

@@ -41,7 +41,7 @@ const waitForIoSuspended = (): Promise<void> =>
 async function startAndKillPeer(policy: string): Promise<void> {
   createSparseFile('far.img', 9 * MIB);
   server = await createNbdkit(path('.'), 'far', 'file', path('far.img')).start();
-  await start('engine = "auto"\nre-add-delay = 600\n');
+  await start('re-add-delay = 600\n');
   await ok(`create data --size 8M --on-peer-loss ${policy} --mirror a.img`, remoteUri());
   await waitForSync();
   await server.kill();
@@ -160,7 +160,7 @@ it('waits for the last leg beyond four timeouts, until it returns or the mirror 
     waitUntil(async () => (await status()).legs[0]?.cause?.code === 'timeout');
   createSparseFile('far.img', 9 * MIB);
   server = await createNbdkit(path('.'), 'far', 'file', path('far.img')).start();
-  await start('engine = "auto"\n');
+  await start();
   await ok(
     'create data --size 8M --assume-clean --checksums off --on-peer-loss wait-for-fence --mirror',
     uri,

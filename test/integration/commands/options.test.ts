@@ -49,8 +49,8 @@ import {
 import { expectError } from '../../support/daemon/command-error.ts';
 import { RawClient } from '../../support/nbd/raw-client.ts';
 import { createNbdkit, type ServerProcess } from '../../support/process/nbd-servers.ts';
-import { describeOnEachEngine, effectiveEngine } from '../../support/process/programs.ts';
-import { runAsync } from '../../support/process/run.ts';
+import { describeOnEachEngine } from '../../support/process/programs.ts';
+import { runAsync, runProgram } from '../../support/process/run.ts';
 
 /** The server of leg 1 for the rows of `CASES` that have a remote leg. */
 let server: ServerProcess;
@@ -133,8 +133,11 @@ const CASES: { readonly [K in OptionKey]: OptionCase<K> } = {
   cache: {
     args: '--cache none',
     value: ['none'],
-    expectEffect: () => {
+    expectEffect: async () => {
       expect(listOpenFlags('a.img').some((flags) => flags & constants.O_DIRECT)).toBe(true);
+      // That is not enough, because io_uring also has such a descriptor for a cached leg.
+      await write(1, 0, 2);
+      expect(Number(runProgram('fincore', '-bno', 'RES', path('a.img')))).toBeLessThan(MIB);
     },
   },
   legTimeout: {
@@ -358,7 +361,7 @@ describe('dmio set', () => {
   });
 
   it('keeps the options when the device is resized', async () => {
-    await start(`engine = "${effectiveEngine()}"\n`);
+    await start();
     await create();
     await ok('resync data --max-rate 64M');
     await ok('set data --no-verify-reads');

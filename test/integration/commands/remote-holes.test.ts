@@ -73,7 +73,7 @@ it('reports data where only one leg has a hole', async () => {
 });
 
 it('transfers only the data to an added leg and to a new replica', async () => {
-  await start('engine = "auto"\n');
+  await start();
   await createMirror('data', ['a']);
   await write(1, 64, 2);
   await ok('snapshot create data@mon');

@@ -49,11 +49,8 @@ import {
 } from '../../support/daemon/in-process.ts';
 import { expectError } from '../../support/daemon/command-error.ts';
 
-/**
- * Selects io_uring where available, and disables the automatic re-add so that the test decides when
- * a leg returns.
- */
-const MANUAL_READD_CONFIG = 'engine = "auto"\nauto-re-add = false\n';
+/** Disables the automatic re-add, so that the test decides when a leg returns. */
+const MANUAL_READD_CONFIG = 'auto-re-add = false\n';
 /**
  * Size of the mirror's data. An export cannot grow, so by default the exports are 1 MiB larger to
  * hold the metadata.
@@ -133,7 +130,7 @@ describe('a mirror of a file and an export', () => {
   it.each(['auto', 'node'])(
     'continues when the server dies, and re-adds the leg with a bitmap resync: engine %s',
     async (engine) => {
-      await start(MANUAL_READD_CONFIG.replace('auto', engine));
+      await start(`engine = "${engine}"\n${MANUAL_READD_CONFIG}`);
       const server = await startServer();
       await create();
       await write(1, 1, 7);
@@ -377,11 +374,10 @@ describe('a linear device on an export', () => {
     // failed.
     await waitUntil(
       async () => (await status('lin')).reason?.includes(': connection refused. ') === true,
-      'lin',
     );
     expect(await runIo('lin', 'read -P 0 0 512')).toEqual(['read -P 0 0 512: 5']);
     await server.start();
-    await waitUntil(async () => (await status('lin')).state === 'in-sync', 'lin');
+    await waitUntil(async () => (await status('lin')).state === 'in-sync');
     await expectIo('lin', 'read -P 0 0 512');
   });
 

@@ -19,21 +19,24 @@ import {
 } from '../../support/daemon/in-process.ts';
 import { expectError } from '../../support/daemon/command-error.ts';
 import { createFaultyLeg } from '../../support/process/faulty-leg.ts';
+import { describeOnEachEngine } from '../../support/process/programs.ts';
 
-describe('with a stuck leg', () => {
+describeOnEachEngine((engine) => {
   needs('FUSE');
 
   it('releases the legs of a removed mirror when its in-flight write completes', async () => {
     const leg = await createFaultyLeg(path('.'), 'stuck', 'pwrite', 4);
-    await start();
+    await start(`engine = "${engine}"`);
     // The other leg is remote. The daemon extends its timeout for a file while the disk below that
     // file makes progress, so the I/O of other processes could delay this test.
     const quick = await createLinear('quick', 5 * MIB);
     await ok('create g --size 4M --assume-clean --mirror', quick, leg.path);
     leg.pauseServer();
-    // The write gets no reply, because removing the device closes the connection.
-    const writing = expect(expectIo('g', 'write -P 7 0 4k')).rejects.toThrow('closed');
-    await waitUntil(async () => ((await status('g')).regions?.dirty ?? 0) > 0, 'g');
+    // The node engine closes the connection without a reply. An I/O thread is only asked to close it,
+    // and first answers the write.
+    const written = expectIo('g', 'write -P 7 0 4k');
+    const writing = engine === 'node' ? expect(written).rejects.toThrow('closed') : written;
+    await waitUntil(async () => ((await status('g')).regions?.dirty ?? 0) > 0);
     await removeUnflushed('g');
     await expectError({ code: 'no-device' }, 'status g');
     await expectRefused(5, 'is already in use by this daemon', 'create slow --linear', leg.path);
@@ -45,6 +48,10 @@ describe('with a stuck leg', () => {
     while ((await dmio('create slow --linear', leg.path)).code !== 0);
     await ok('create g --linear g --size 1M');
   });
+});
+
+describe('with a stuck leg', () => {
+  needs('FUSE');
 
   it('removes a mirror that has a timed-out leg, and releases only that leg late', async () => {
     const leg = await createFaultyLeg(path('.'), 'stuck', 'pwrite', 4);
@@ -68,7 +75,7 @@ describe('with a stuck leg', () => {
 });
 
 it('leaks no file descriptors when devices are created and removed', async () => {
-  await start('engine = "auto"\n');
+  await start();
   const countOpenFds = (): number => readdirSync('/proc/self/fd').length;
   const createAndRemove = async (): Promise<void> => {
     await createLinear('z');

@@ -31,10 +31,8 @@ import {
 } from '../../support/daemon/receive.ts';
 import { withHostileSource, type Lies } from '../../support/nbd/hostile-source.ts';
 import { RawClient } from '../../support/nbd/raw-client.ts';
-import { effectiveEngine } from '../../support/process/programs.ts';
 import { runAsync, runOrThrow } from '../../support/process/run.ts';
 
-const CONFIG = `engine = "${effectiveEngine()}"\n`;
 const NEW_COPY = 'copy --mirror c.img d.img';
 /** Two entries for IDs, one for the part that is done, and one for the rest. */
 const PARTLY_DONE = 4;
@@ -68,7 +66,7 @@ async function interrupt(source: string, target: string, flags = '') {
 }
 
 beforeEach(async () => {
-  await start(CONFIG);
+  await start();
   await create('--snapshot-space', '24M');
   await write(1, 0, 2);
   await ok('snapshot create data@mon');

@@ -187,7 +187,7 @@ it('does not resync the other legs from a first leg that cannot read a block', a
 it.each(['--mirror a b', '--linear a'])(
   'extends the leg files of a device that was created with %s',
   async (legs) => {
-    await start('engine = "auto"');
+    await start();
     await ok(`create d ${legs} --size 4M`);
     await expectIo('d', 'write -P 1 0 4M');
     await resize('+4K');

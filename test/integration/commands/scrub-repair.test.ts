@@ -116,7 +116,7 @@ it('restores the checksums of a leg that was zeroed completely', async () => {
 });
 
 it('does not pass if no leg can read a sector, even with --accept-data-loss', async () => {
-  await start('engine = "auto"');
+  await start();
   createSparseFile('a', 2 * MIB);
   const leg = await serveWithBadSector(path('a'), 9);
   await ok(`create data --mirror ${leg.uri} --size 1M --checksums on`);

@@ -12,6 +12,7 @@ import {
   ok,
   path,
   readLegData,
+  restart,
   start,
   status,
   stop,
@@ -19,18 +20,12 @@ import {
 } from '../../support/daemon/in-process.ts';
 import { runProgram } from '../../support/process/run.ts';
 
-const CONFIG = 'engine = "auto"';
 const disks: string[] = [];
-beforeEach(() => start(CONFIG));
+beforeEach(() => start());
 afterEach(async () => {
   await stop();
   for (const disk of disks.splice(0)) runProgram('losetup', '--detach', disk);
 });
-
-async function restart(): Promise<void> {
-  await stop();
-  await start(CONFIG);
-}
 
 describe('a degraded mirror of 16 MiB with a store of 8 MiB', () => {
   beforeEach(async () => {
@@ -123,7 +118,7 @@ it('resyncs a leg that is restored to its state before the shrink', async () => 
   await stop();
   // A new file has no write stamp, like a restored disk.
   renameSync('old', 'b');
-  await start(CONFIG);
+  await start();
   await ok('leg re-add data b');
   await waitForSync();
   expect(readLegData('b', MIB).equals(Buffer.alloc(MIB, 1))).toBe(true);

@@ -26,7 +26,7 @@ import { pollUntil } from '../../support/util/poll.ts';
 
 const servers: ServerProcess[] = [];
 const disks: string[] = [];
-beforeEach(() => start('engine = "auto"'));
+beforeEach(() => start());
 afterEach(async () => {
   await stop();
   for (const server of servers.splice(0)) await server.kill();

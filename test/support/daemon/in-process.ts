@@ -12,35 +12,31 @@
 // The module also replaces stdout, stderr, `process.exitCode` and `process.exit`, in order to
 // capture the result of each command.
 import { AsyncLocalStorage } from 'node:async_hooks';
-import {
-  closeSync,
-  existsSync,
-  mkdirSync,
-  openSync,
-  readdirSync,
-  readFileSync,
-  statSync,
-  writeFileSync,
-  writeSync,
-} from 'node:fs';
+import { closeSync, existsSync, mkdirSync, openSync, writeFileSync, writeSync } from 'node:fs';
 import { EventEmitter } from 'node:events';
 import { join } from 'node:path';
 
+import { call } from '../../../cli/client/connection.ts';
 import { runCommandLine } from '../../../cli/program.ts';
+import { fallBackOn } from '../../../core/base/expected-errors.ts';
 import { parseSize } from '../../../core/base/units.ts';
+import { isControlError } from '../../../core/control/error.ts';
 import type { DeviceStatus, LegReport, StatusReport } from '../../../core/control/status.ts';
 import type { LegDescription } from '../../../core/mirror/format/describe.ts';
 import { COMMAND } from '../../../core/nbd/proto.ts';
+import { setThreadLimits } from '../../../daemon/engine/worker/threads.ts';
+import { DEFAULT_SERVER_LIMITS } from '../../../daemon/nbd/server/limits.ts';
 import { loadConfig } from '../../../daemon/service/config/load.ts';
 import { Daemon } from '../../../daemon/service/daemon.ts';
 import { resolveSettings } from '../../../daemon/service/command-line.ts';
 import type { DaemonLog } from '../../../daemon/host/log/log.ts';
-import { encodeRequest, type RequestFields } from '../nbd/messages.ts';
+import { encodeRequest } from '../nbd/messages.ts';
 import { readLegData as readFileStart } from '../process/sandbox.ts';
 import { RawClient } from '../nbd/raw-client.ts';
 import type { RunResult } from '../process/run.ts';
 import { pollUntil } from '../util/poll.ts';
 import { createTempDir } from '../util/temp-dir.ts';
+import { captureDirectory, FileImage } from './file-image.ts';
 
 export { createSparseFile } from '../process/nbd-servers.ts';
 
@@ -52,6 +48,13 @@ export const MIB = 2 ** 20;
 export const DEVICE_BYTES = 16 * MIB;
 /** The largest NBD request that `runIo` sends. Larger commands are split. */
 const MAX_REQUEST_BYTES = 4 * MIB;
+/** Payloads are sent and checked in pieces of this size, because large buffers are costly to allocate. */
+const PATTERN_BYTES = 64 * 1024;
+/**
+ * A daemon maps 64 MiB, and 128 KiB for each possible connection. With the default of 2048 connections,
+ * V8 would answer nearly every start with a full garbage collection.
+ */
+const MAX_CONNECTIONS = 64;
 
 /**
  * The signal and exception listeners that the process had before any daemon started. `stop` removes
@@ -79,6 +82,10 @@ afterEach(async () => {
   await stop();
   process.chdir(originalCwd);
 });
+
+// An idle I/O thread ends only when its limits are outdated. Otherwise it would keep its ring, and all
+// modules of this test file, in memory while the worker runs further files.
+afterAll(() => void setThreadLimits({ ...DEFAULT_SERVER_LIMITS, maxConnections: 0 }));
 
 /** Collects the daemon's log lines since the start of the current test. */
 class CapturingLog implements DaemonLog {
@@ -115,21 +122,25 @@ export const log = new CapturingLog();
 /** Returns the absolute path of a file in the current test's directory. */
 export const path = (name: string): string => join(testDir, name);
 
+/** Loads dmiod.toml, and lowers the connection limit unless the file sets one. */
+function loadTestConfig(): ReturnType<typeof loadConfig> {
+  const config = loadConfig(path('dmiod.toml'), false);
+  return { ...config, limits: { connections: MAX_CONNECTIONS, ...config.limits } };
+}
+
 /**
  * Starts a daemon like `dmiod --config dmiod.toml`, with control.sock, nbd.sock and state/ in the
  * test's directory. If given, `config` replaces the file's content. Otherwise an existing file is
- * kept, or an empty one is created. `runtimeDir` stands for systemd's /run/dmiod.
+ * kept, or an empty one is created. Unless the file selects an engine, the daemon uses io_uring where
+ * the machine has it. `runtimeDir` stands for systemd's /run/dmiod.
  */
 export async function start(config?: string, runtimeDir?: string): Promise<void> {
   if (config !== undefined || !existsSync('dmiod.toml')) writeFileSync('dmiod.toml', config ?? '');
-  const loaded = loadConfig(path('dmiod.toml'), false);
+  const loaded = loadTestConfig();
   const options = {
     control: path('control.sock'),
     stateDir: path('state'),
     listen: [{ kind: 'unix', path: path('nbd.sock') } as const],
-    // Default to the node engine, which uses Node's own I/O calls, because it starts fastest. A
-    // test that needs io_uring selects it in the configuration.
-    engine: loaded.engine ?? ('node' as const),
   };
   const dirs = { runtimeDir, enabledUnitsDir: path('enabled-units') };
   daemon = await Daemon.start({ ...resolveSettings(options, loaded), ...dirs }, log);
@@ -149,7 +160,7 @@ export function getDaemon(): Daemon {
  */
 export async function serve(...[line = '', ...extraArgs]: readonly string[]): Promise<void> {
   // The server logs to the real file descriptor 2, which would end up in Jest's report.
-  writeFileSync('serve.toml', 'engine = "node"\nlog-level = "silent"');
+  writeFileSync('serve.toml', `log-level = "silent"\n[limits]\nconnections = ${MAX_CONNECTIONS}`);
   const command = `serve --socket nbd.sock --config serve.toml ${line}`;
   let failure: RunResult | undefined;
   serving = dmio(command, ...extraArgs).then((result) => (failure = result));
@@ -189,30 +200,22 @@ export async function restart(config?: string): Promise<void> {
  * Simulates SIGKILL. Saves the content of every file in the test's directory, stops the daemon, and
  * then restores those files, so that the next daemon sees nothing of the clean shutdown. A file
  * that the shutdown creates is not removed.
+ *
+ * An I/O thread keeps running while the files are saved. To crash during a resync, pause that resync
+ * or use the node engine.
  */
 export async function kill(): Promise<void> {
   // Let the daemon save its client list, so that the next one does not expect a client that has left.
   await daemon?.server.clients.waitForSave();
-  const files = readdirSync('.', { recursive: true, encoding: 'utf8' });
-  const contents = files.flatMap((name) => {
-    try {
-      return statSync(name).isFile() ? [[name, readFileSync(name)] as const] : [];
-    } catch (error) {
-      // The daemon renames and deletes state files in the background, such as the list of clients.
-      if ((error as NodeJS.ErrnoException).code === 'ENOENT') return [];
-      throw error;
-    }
-  });
+  const images = captureDirectory('.');
   await stop();
-  for (const [name, bytes] of contents) {
-    if (!existsSync(name) || !readFileSync(name).equals(bytes)) writeFileSync(name, bytes);
-  }
+  for (const image of images) image.restore();
 }
 
 /** Writes `config` to the configuration file and reloads it, as SIGHUP does. */
 export async function reload(config: string): Promise<void> {
   writeFileSync('dmiod.toml', config);
-  await daemon?.reload(loadConfig(path('dmiod.toml'), false));
+  await daemon?.reload(loadTestConfig());
 }
 
 /**
@@ -362,20 +365,9 @@ export async function examine(
   return JSON.parse(await ok('examine', leg, ...extraArgs, '--json')) as LegDescription;
 }
 
-/**
- * Polls until `condition` is true. Between checks, it pauses for 20 ms by running a `dmio wait`
- * command on the device `name` that always times out.
- */
-export function waitUntil(
-  condition: () => boolean | Promise<boolean>,
-  name = 'data',
-): Promise<void> {
-  const check = async (): Promise<boolean> => {
-    if (await condition()) return true;
-    await dmio(`wait ${name} --event 1000000 --timeout 0.02`);
-    return false;
-  };
-  return pollUntil(check, { description: String(condition), intervalMs: 1 });
+/** Polls until `condition` is true. */
+export function waitUntil(condition: () => boolean | Promise<boolean>): Promise<void> {
+  return pollUntil(condition, { intervalMs: 20 });
 }
 
 /**
@@ -413,12 +405,14 @@ export async function runIo(
 }
 
 /**
- * Returns the number of client connections of a device, or 0 if `dmio status` fails, for example
- * because the device no longer exists.
+ * Returns the number of client connections of the device that has the export `name`, or 0 if there is
+ * no such device.
  */
 async function countConnections(name: string): Promise<number> {
-  const { code, stdout } = await dmio('status', name, '--json');
-  return code === 0 ? ((JSON.parse(stdout) as StatusReport).devices[0]?.connections ?? 0) : 0;
+  const { devices } = await call(path('control.sock'), 'status', {
+    name: name.replace(/@.*/, ''),
+  }).catch(fallBackOn(isControlError, { devices: [] }));
+  return devices[0]?.connections ?? 0;
 }
 
 /**
@@ -427,36 +421,46 @@ async function countConnections(name: string): Promise<number> {
  * @throws Error if the command's syntax is not supported.
  */
 async function runIoCommand(client: RawClient, command: string): Promise<number | string> {
-  if (command === 'flush') return sendRequest(client, { type: COMMAND.FLUSH });
+  if (command === 'flush') {
+    client.send(encodeRequest({ type: COMMAND.FLUSH }));
+    return (await client.readReply()).error;
+  }
   const [, verb, byte, offsetText = '', size = ''] =
     /^(read|write) -P (\d+) (\w+) (\w+)$/.exec(command) ?? [];
   if (verb === undefined) throw new Error(`unsupported I/O command: ${command}`);
   const [start = 0, bytes = 0] = [parseSize(offsetText), parseSize(size)];
+  const pattern = Buffer.alloc(Math.min(bytes, PATTERN_BYTES), Number(byte));
   for (let done = 0; done < bytes; done += MAX_REQUEST_BYTES) {
     const length = Math.min(MAX_REQUEST_BYTES, bytes - done);
-    const expected = Buffer.alloc(length, Number(byte));
-    const fields = { offset: start + done, length };
-    const error =
-      verb === 'write'
-        ? await sendRequest(client, { ...fields, type: COMMAND.WRITE }, expected)
-        : await sendRequest(client, { ...fields, type: COMMAND.READ });
+    const type = verb === 'write' ? COMMAND.WRITE : COMMAND.READ;
+    client.socket.cork();
+    client.send(encodeRequest({ type, offset: start + done, length }));
+    if (verb === 'write') {
+      for (let left = length; left > 0; left -= pattern.length)
+        client.send(pattern.subarray(0, left));
+    }
+    client.socket.uncork();
+    const { error } = await client.readReply();
     if (error !== 0) return error;
-    if (verb === 'read' && !(await client.read(length)).equals(expected)) return 'other bytes';
+    if (verb === 'read' && !(await receivePattern(client, pattern, length))) return 'other bytes';
   }
   return 0;
 }
 
-/**
- * Sends one request, waits for the reply header, and returns its NBD error number. The caller must
- * read the data of a READ.
- */
-async function sendRequest(
+/** Receives `length` bytes, and returns whether all of them equal the fill byte of `pattern`. */
+async function receivePattern(
   client: RawClient,
-  fields: RequestFields,
-  payload?: Buffer,
-): Promise<number> {
-  client.send(encodeRequest(fields, payload));
-  return (await client.readReply()).error;
+  pattern: Buffer,
+  length: number,
+): Promise<boolean> {
+  let isEqual = true;
+  let left = length;
+  while (left > 0) {
+    const piece = await client.readUpTo(Math.min(left, pattern.length));
+    isEqual &&= piece.equals(pattern.subarray(0, piece.length));
+    left -= piece.length;
+  }
+  return isEqual;
 }
 
 /** Fills a range of the device `data` with `byte`, and flushes. */
@@ -480,9 +484,10 @@ export function overwrite(file: string, offset: number, text: string): void {
 export const readLegData = (leg: string, bytes = DEVICE_BYTES): Buffer => readFileStart(leg, bytes);
 
 /** Expects the first DEVICE_BYTES of the leg files to be identical. */
-export function expectEqualData(...legs: readonly string[]): void {
-  const [first, ...others] = legs.map((leg) => readLegData(leg));
-  for (const other of others) expect(first?.equals(other)).toBe(true);
+export function expectEqualData(...[first = '', ...others]: readonly string[]): void {
+  const image = new FileImage(first, DEVICE_BYTES);
+  expect(image.sizeBytes).toBe(DEVICE_BYTES);
+  expect(others.filter((other) => !image.matches(other))).toEqual([]);
 }
 
 /**

@@ -88,6 +88,27 @@ export class RawClient {
    * @throws ConnectionClosedError if the connection closes first.
    */
   async read(count: number): Promise<Buffer> {
+    await this.waitForBytes(count);
+    const [first = Buffer.alloc(0), ...rest] = this.chunks;
+    const received = rest.length === 0 ? first : Buffer.concat(this.chunks);
+    this.chunks = count < received.length ? [received.subarray(count)] : [];
+    this.unreadBytes -= count;
+    return received.subarray(0, count);
+  }
+
+  /**
+   * Waits for data, and returns between 1 and `maxCount` bytes without copying them.
+   * @throws ConnectionClosedError if the connection closes first.
+   */
+  async readUpTo(maxCount: number): Promise<Buffer> {
+    await this.waitForBytes(1);
+    const chunk = this.chunks.shift() ?? Buffer.alloc(0);
+    if (chunk.length > maxCount) this.chunks.unshift(chunk.subarray(maxCount));
+    this.unreadBytes -= Math.min(chunk.length, maxCount);
+    return chunk.subarray(0, maxCount);
+  }
+
+  private async waitForBytes(count: number): Promise<void> {
     while (this.unreadBytes < count) {
       if (this.socket.destroyed)
         throw new ConnectionClosedError(`closed with ${this.unreadBytes} bytes unread`);
@@ -95,11 +116,6 @@ export class RawClient {
         this.wake = resolve;
       });
     }
-    const [first = Buffer.alloc(0), ...rest] = this.chunks;
-    const received = rest.length === 0 ? first : Buffer.concat(this.chunks);
-    this.chunks = [received.subarray(count)];
-    this.unreadBytes -= count;
-    return received.subarray(0, count);
   }
 
   /**
