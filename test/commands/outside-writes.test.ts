@@ -1,10 +1,11 @@
 // Tests what the daemon makes of a leg file whose data or modification time has changed outside the mirror.
-import { copyFileSync, readFileSync, renameSync, rmSync, utimesSync } from 'node:fs';
+import { copyFileSync, renameSync, rmSync, utimesSync } from 'node:fs';
 
 import { openFileDevice } from '../../daemon/host/files/open-file.ts';
 import { createNodeLoop } from '../../daemon/host/os/timing.ts';
 import { readOneLegMetadata } from '../../daemon/legs/inspect/superblocks.ts';
 import { withdrawChecksums } from '../../daemon/legs/metadata-io.ts';
+import { FileImage } from '../support/daemon/file-image.ts';
 import {
   expectEqualData,
   expectPattern,
@@ -26,7 +27,9 @@ import {
 
 const LEGS = ['a.img', 'b.img'];
 const FAST_RE_ADD = 're-add-delay = 0.1';
-const CLEAN_MIB = 4;
+const WRITTEN_MIB = 4;
+/** Written data beyond the head of 2 MiB, whose hash would reveal a change by itself. */
+const CLEAN_MIB = 3;
 const DIRTY_MIB = 10;
 const UNWRITTEN_MIB = 13;
 
@@ -41,17 +44,17 @@ function changeLater(leg: string, offsetMib: number): void {
 }
 
 /** Checks that the daemon refuses to re-add a.img, and that the printed command then restores the mirror. */
-async function expectLeftOut(content: Buffer): Promise<void> {
+async function expectLeftOut(content: FileImage): Promise<void> {
   await waitUntil(async () => (await status()).legs[0]?.note?.includes('attempt') === true);
   expect(await legStates()).toEqual(['a.img missing', 'b.img in-sync']);
-  expect(readFileSync('a.img').equals(content)).toBe(true);
+  expect(content.matches('a.img')).toBe(true);
   expect(await ok('events')).toContain('a.img was modified');
   const [condition] = (await status()).conditions;
   expect(condition?.command).toMatch(/^dmio leg re-add data \S+a\.img$/);
   await ok(condition?.command?.slice('dmio '.length) ?? '');
   await waitForSync();
   expectEqualData(...LEGS);
-  await expectPattern(7, 0, 8);
+  await expectPattern(7, 0, WRITTEN_MIB);
   await expectPattern(8, DIRTY_MIB, 1);
 }
 
@@ -64,7 +67,7 @@ async function expectNoSuspicion(): Promise<void> {
 describe.each(['on', 'off'])('with checksums %s', (checksums) => {
   beforeEach(async () => {
     await startMirror('--checksums', checksums);
-    await write(7, 0, 8);
+    await write(7, 0, WRITTEN_MIB);
     await restart();
     await write(8, DIRTY_MIB, 1);
   });
@@ -76,7 +79,7 @@ describe.each(['on', 'off'])('with checksums %s', (checksums) => {
     it.each([CLEAN_MIB, DIRTY_MIB, UNWRITTEN_MIB])('keeps a write at %d MiB', async (offsetMib) => {
       await end();
       changeLater('a.img', offsetMib);
-      const content = readFileSync('a.img');
+      const content = new FileImage('a.img');
       await start();
       // The other leg can no longer show the write, because the mirror has run since.
       await restart(FAST_RE_ADD);
@@ -111,7 +114,7 @@ describe.each(['on', 'off'])('with checksums %s', (checksums) => {
 describe('a leg that was absent after a crash', () => {
   beforeEach(async () => {
     await startMirror();
-    await write(7, 0, 8);
+    await write(7, 0, WRITTEN_MIB);
     await restart();
     await write(8, DIRTY_MIB, 1);
     await kill();
@@ -124,7 +127,7 @@ describe('a leg that was absent after a crash', () => {
     ['elsewhere, at a later time', () => changeLater('away', CLEAN_MIB)],
   ])('is left out if it was written %s', async (_, change) => {
     change();
-    const content = readFileSync('away');
+    const content = new FileImage('away');
     renameSync('away', 'a.img');
     await expectLeftOut(content);
   });
@@ -139,7 +142,7 @@ describe('a leg that was absent after a crash', () => {
 
 it('does not suspect a file whose re-add a crash has interrupted at its first write', async () => {
   await startMirror();
-  await write(7, 0, 8);
+  await write(7, 0, WRITTEN_MIB);
   await ok('leg fail data a.img');
   await stop();
   const options = { loop: createNodeLoop(), readOnly: false, exclusive: true };
@@ -154,7 +157,7 @@ it('does not suspect a file whose re-add a crash has interrupted at its first wr
 
 it('gives a modified leg a full resync even if the state directory has been lost since', async () => {
   await startMirror();
-  await write(7, 0, 8);
+  await write(7, 0, WRITTEN_MIB);
   await stop();
   overwrite('a.img', CLEAN_MIB * MIB, 'stray');
   await start();

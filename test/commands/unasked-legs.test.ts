@@ -1,9 +1,10 @@
 // Tests that no leg is overwritten, trusted or exposed unless the operator has asked for that.
-import { chmodSync, chownSync, copyFileSync, readFileSync, renameSync, statSync } from 'node:fs';
-import { writeFileSync } from 'node:fs';
+import { chmodSync, chownSync, copyFileSync, renameSync, statSync } from 'node:fs';
+import { truncateSync, writeFileSync } from 'node:fs';
 
 import { needs } from '../support/capabilities.ts';
 import { expectError } from '../support/daemon/command-error.ts';
+import { FileImage } from '../support/daemon/file-image.ts';
 import {
   createSparseFile,
   DEVICE_BYTES,
@@ -14,6 +15,7 @@ import {
   legStates,
   MIB,
   ok,
+  overwrite,
   path,
   restart,
   serve,
@@ -39,12 +41,13 @@ it.each([
   'leg re-add data b.img',
 ])('"%s" overwrites data without a signature only with --force', async (command) => {
   const file = command.split(' ').at(-1) ?? '';
-  const content = Buffer.alloc(DEVICE_BYTES + MIB, 'ciphertext');
   await ok('leg fail data b.img');
-  writeFileSync('next', content);
+  writeFileSync('next', Buffer.alloc(MIB, 'ciphertext'));
+  truncateSync('next', DEVICE_BYTES + MIB);
+  const content = new FileImage('next');
   renameSync('next', file);
   await expectRefused(5, /unidentified data.*--force/, command);
-  expect(readFileSync(file).equals(content)).toBe(true);
+  expect(content.matches(file)).toBe(true);
   await ok(command, '--force');
   await waitUntil(async () => (await legStates()).includes(`${file} in-sync`));
 });
@@ -63,10 +66,10 @@ describe('a stale leg without a device record', () => {
     'assemble stale --read-only',
     'create data --mirror stale --read-only',
   ])('is refused by "%s"', async (command) => {
-    const before = readFileSync('stale');
+    const before = new FileImage('stale');
     const refusal = { code: 'absent-legs', legs: [path('a.img')] } as const;
     await expectError({ code: 'would-lose-data', message: /--degraded/, refusal }, command);
-    expect(readFileSync('stale').equals(before)).toBe(true);
+    expect(before.matches()).toBe(true);
   });
 
   it('starts with --degraded', async () => {
@@ -97,7 +100,7 @@ describe.each([
     await ok('resume data');
     await write(2, 0, 1);
     await end();
-    const clone = readFileSync('clone');
+    const clone = new FileImage('clone');
     renameSync('b.img', 'lost');
     if (when === 'after') await start();
     renameSync('clone', 'b.img');
@@ -109,7 +112,7 @@ describe.each([
       );
       const [condition] = (await status()).conditions;
       expect(condition?.command).toBe(`dmio leg re-add data ${path('b.img')}`);
-      expect(readFileSync('b.img').equals(clone)).toBe(true);
+      expect(clone.matches('b.img')).toBe(true);
     };
     await expectWaiting();
     await restart();
@@ -145,7 +148,7 @@ describe('a leg file that existed before', () => {
   });
 
   it('keeps its mode if it is refused or only read', async () => {
-    writeFileSync('new', Buffer.alloc(DEVICE_BYTES, 7));
+    overwrite('new', 0, '\x07'.repeat(MIB));
     await expectRefused(5, '--force', 'leg add data new');
     await ok('create other --linear new --read-only');
     expect(getMode('new')).toBe(0o664);

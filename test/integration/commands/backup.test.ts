@@ -34,9 +34,11 @@ import type { Manifest } from '../../../cli/local/transfer/manifest.ts';
 import { needs, withEnforcedFileModes } from '../../support/capabilities.ts';
 import { listImages } from '../../support/daemon/backups.ts';
 import { expectError } from '../../support/daemon/command-error.ts';
+import { FileImage } from '../../support/daemon/file-image.ts';
 import {
   DEVICE_BYTES,
   dmio,
+  expectEqualData,
   expectIo,
   MIB,
   ok,
@@ -67,7 +69,8 @@ async function backUp(options = '', code = 0): Promise<BackupReport & { stderr: 
 
 /** Checks that the image equals the device and matches its checksums. */
 async function expectCurrent({ image }: BackupReport): Promise<void> {
-  expect(readFileSync(image).equals(readLegData('a.img'))).toBe(true);
+  expect(statSync(image).size).toBe(DEVICE_BYTES);
+  expectEqualData('a.img', image);
   await ok('verify', image);
 }
 
@@ -202,14 +205,14 @@ describe('the directory', () => {
     // The work image of a filesystem without reflinks, with a second name outside the directory.
     const work = existsSync('bk/next.part') ? 'bk/next.part' : image;
     linkSync(work, 'other');
-    const content = readFileSync('other');
+    const content = new FileImage('other');
     symlinkSync(path('victim'), 'bk/link.img');
     execFileSync('sh', ['-c', 'touch bk/link.img.json bk/fifo.img && mkfifo bk/fifo.img.json']);
     await write(2, 0, 1);
     const report = await backUp('--keep 1');
     expect(report.warnings).toHaveLength(2);
     await expectCurrent(report);
-    expect(readFileSync('other').equals(content)).toBe(true);
+    expect(content.matches()).toBe(true);
     rmSync('bk/.lock');
     symlinkSync(path('missing'), 'bk/.lock');
     await expectError({ code: 'io', message: /not a regular file/ }, 'backup data bk');

@@ -1,6 +1,7 @@
 // Tests that a read-only mirror trusts its legs no more than a writable one, however it is started.
-import { readFileSync, renameSync, rmSync } from 'node:fs';
+import { renameSync, rmSync } from 'node:fs';
 
+import { FileImage } from '../../support/daemon/file-image.ts';
 import {
   create,
   dmio,
@@ -20,7 +21,7 @@ import {
 } from '../../support/daemon/in-process.ts';
 import { runProgram } from '../../support/process/run.ts';
 
-const readLegs = (): Buffer => Buffer.concat([readFileSync('a.img'), readFileSync('b.img')]);
+const readLegs = (): FileImage[] => [new FileImage('a.img'), new FileImage('b.img')];
 const reformat = (leg: string): string => runProgram('mke2fs', '-qF', '-E', 'nodiscard', leg, '8M');
 
 async function expectUnhealthy(): Promise<void> {
@@ -35,8 +36,8 @@ describe.each(['assemble a.img b.img', 'create data --mirror a.img b.img'])(
     beforeEach(async () => {
       await start();
       // Reads go to a.img for as long as the mirror trusts that leg.
-      await create('--write-mostly', 'b.img', '--snapshot-space', '32M');
-      await write(7, 0, 8);
+      await create('--write-mostly', 'b.img', '--snapshot-space', '4M');
+      await write(7, 0, 5);
       await ok('snapshot create data@before');
       await ok('remove data');
     });
@@ -50,9 +51,9 @@ describe.each(['assemble a.img b.img', 'create data --mirror a.img b.img'])(
       await start();
       await ok('scrub data --dry-run');
       await ok('status data --check');
-      await expectPattern(7, 0, 8);
+      await expectPattern(7, 0, 5);
       await ok('remove data');
-      expect(readLegs().equals(before)).toBe(true);
+      expect(before.every((leg) => leg.matches())).toBe(true);
     });
 
     it.each([
@@ -63,7 +64,7 @@ describe.each(['assemble a.img b.img', 'create data --mirror a.img b.img'])(
       await startReadOnly();
       for (let starts = 0; starts < 3; starts += 1) {
         expect(await legStates()).toEqual(['a.img missing', 'b.img in-sync']);
-        await expectPattern(7, 0, 8);
+        await expectPattern(7, 0, 5);
         await expectUnhealthy();
         await restart();
       }
@@ -83,10 +84,10 @@ describe.each(['assemble a.img b.img', 'create data --mirror a.img b.img'])(
       overwrite('b.img', 4 * MIB + 8192, 'corrupt');
       const before = readLegs();
       await startReadOnly();
-      await expectPattern(7, 0, 8);
+      await expectPattern(7, 0, 5);
       await expectUnhealthy();
       await ok('remove data');
-      expect(readLegs().equals(before)).toBe(true);
+      expect(before.every((leg) => leg.matches())).toBe(true);
     });
 
     it('is degraded after a single corrupt block, because no resync will follow', async () => {
@@ -111,7 +112,7 @@ describe.each(['assemble a.img b.img', 'create data --mirror a.img b.img'])(
       await startReadOnly();
       await expectPattern(9, 15, 1);
       await expectUnhealthy();
-      await expectPattern(7, 0, 8);
+      await expectPattern(7, 0, 5);
     });
 
     it('neither shows nor waits for a resync after a crash', async () => {
@@ -131,7 +132,7 @@ describe.each(['assemble a.img b.img', 'create data --mirror a.img b.img'])(
       overwrite('b.img', MIB, 'corrupt');
       await startReadOnly();
       await expectUnhealthy();
-      await expectPattern(7, 0, 8);
+      await expectPattern(7, 0, 5);
     });
 
     it('returns data that is corrupt on every leg only with --no-verify-reads', async () => {

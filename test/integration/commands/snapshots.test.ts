@@ -352,7 +352,7 @@ describe('with the default engine', () => {
       expect((await dmio('status')).stdout).not.toContain('writes will fail');
       await stop();
       if (state === 'missing') renameSync('b.away', 'b.img');
-      await start();
+      await start('re-add-delay = 0.1');
       if (state === 'failed') await ok('leg re-add data b.img');
       await waitForSync();
       expect(await ok('scrub data')).toContain('no mismatches');

@@ -1,15 +1,18 @@
 // Helpers for the tests of `dmio restore` and `dmio replicate` against the in-process daemon.
 import { createHash } from 'node:crypto';
-import { readFileSync } from 'node:fs';
 
 import type { CheckpointInfo, SnapshotListReport } from '../../../core/control/snapshots.ts';
 import { runOrThrow } from '../process/run.ts';
+import { readChunks } from './file-image.ts';
 import { ok, path, status, waitUntil } from './in-process.ts';
 
 export const uri = (name: string): string => `nbd+unix:///${name}?socket=${path('nbd.sock')}`;
 
-export const hashFile = (file: string): string =>
-  createHash('sha256').update(readFileSync(file)).digest('hex');
+export function hashFile(file: string): string {
+  const hash = createHash('sha256');
+  for (const chunk of readChunks(file)) hash.update(chunk);
+  return hash.digest('hex');
+}
 
 /** Returns a hash of the whole export, as nbdcopy reads it. */
 export async function hashExport(name: string): Promise<string> {
