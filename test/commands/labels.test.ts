@@ -38,7 +38,7 @@ const OBSERVABLE_WRITES = 'engine = "node"';
 const loops: string[] = [];
 afterEach(async () => {
   await stop();
-  for (const loop of loops.splice(0).reverse()) runProgram('losetup', '--detach', loop);
+  if (loops.length > 0) runProgram('losetup', '--detach', ...loops.splice(0).reverse());
 });
 
 function attach(file: string, ...options: readonly string[]): string {
