@@ -94,7 +94,7 @@ function isStoredOn(served: Served, path: string, mounts: readonly Mount[]): boo
   return [mount, ...listBtrfsMembers(mount)].some((volume) => isOnDisks(served, volume, others));
 }
 
-/** Returns true if a block device is on a /dev/nbdN of the devices, or on a loop device whose file is stored on them. */
+/** Returns true if a block device is on a /dev/nbdN of the devices, or on a loop device whose file is on them. */
 function isOnDisks(served: Served, volume: MountSource, mounts: readonly Mount[]): boolean {
   const isOn = (disk: string): boolean => createMountFilter(`/sys/block/${disk}`)(volume);
   if (served.devices.some(({ attached }) => attached.some((node) => isOn(basename(node)))))
