@@ -15,7 +15,7 @@ import {
 // 100 ms). No test needs them.
 delete process.env.NODE_EXTRA_CA_CERTS;
 
-// Jest's workers inherit these flags. Each in-process daemon maps 64 MiB, which would otherwise trigger a full garbage
+// Jest's workers inherit these flags. Each in-process daemon maps at least 64 MiB, which would otherwise trigger a full garbage
 // collection every time.
 process.execArgv.push(
   '--external-memory-accounted-in-global-limit',
@@ -70,9 +70,9 @@ if (!Object.hasOwn(PROJECTS, suite)) {
 export default {
   projects: PROJECTS[suite],
   ...(hasSetup(suite) ? { globalSetup: `${DIST}/system/${suite}/setup.js` } : {}),
-  // Three workers suit two cores, because tests with daemons or guests spend a third of their time waiting. A single
-  // test with QEMU or with kubelets keeps both cores busy.
-  maxWorkers: ['qemu', 'kubelets'].includes(suite) ? 1 : 3,
+  // Tests with daemons or guests spend up to half of their time waiting, so two cores need more than two workers. A
+  // single test with QEMU or with kubelets keeps both cores busy.
+  maxWorkers: { integration: 4, vm: 4, qemu: 1, kubelets: 1 }[suite] ?? 3,
   // The cost of fork() grows with the parent's memory: with 300 MB per worker, `npm test` took a quarter longer.
   workerIdleMemoryLimit: '100MB',
   testSequencer: '<rootDir>/dist/test/support/util/longest-first-sequencer.js',

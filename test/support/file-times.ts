@@ -4,7 +4,7 @@ import { dirname, relative } from 'node:path';
 
 import { ROOT } from './root.ts';
 
-export const TIMES_FILE = `${ROOT}/var/test-times.tsv`;
+const TIMES_FILE = `${ROOT}/var/test-times.tsv`;
 /** USER_HZ, the unit of the times in /proc/PID/stat. */
 const TICKS_PER_SECOND = 100;
 
