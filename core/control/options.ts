@@ -2,7 +2,7 @@
  * Declares the options of a device, each exactly once. Everything else derives from `OPTIONS`: the
  * flags of `dmio create`, `assemble` and `set`, the control protocol, the device record,
  * the superblock bytes and `options` in the status. The key `verifyReads` becomes `--verify-reads`.
- * CONTRIBUTING.md describes how to add an option.
+ * daemon/README.md describes how to add an option.
  *
  * An option says how a device is run. The legs, size and region size say what the device
  * is, and are part of its spec instead.
