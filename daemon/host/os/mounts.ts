@@ -49,7 +49,7 @@ export function parseMounts(text: string): readonly Mount[] {
       isMountReadOnly: mountOptions.split(',').includes('ro'),
       isFilesystemReadOnly: options.split(',').includes('ro'),
     };
-    // A comma inside a value is escaped, so the options are split before they are decoded.
+    // This uses the undecoded line, in which a comma or a space inside the path is still escaped.
     const upper = /,upperdir=([^, ]+)\S*$/.exec(line)?.[1];
     const upperDir = upper === undefined ? null : unescapeOctal(upper);
     const place = { device, root, mountPoint, type, source, upperDir };
