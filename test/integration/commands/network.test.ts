@@ -86,7 +86,7 @@ describe('[limits]', () => {
   });
 
   it('allows more than the default 256 connections to one device', async () => {
-    await startWithDisk(`${limits(400, 400)}`);
+    await startWithDisk(limits(400, 400));
     const connections = await Promise.all(Array.from({ length: 300 }, open));
     for (const client of connections)
       client.send(encodeRequest({ type: COMMAND.READ, length: 512 }));

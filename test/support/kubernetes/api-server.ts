@@ -153,7 +153,7 @@ export class ApiServer {
       // This plugin refuses pods until a controller has created the default service account.
       '--disable-admission-plugins=ServiceAccount',
     ]);
-    // Each request costs a TLS handshake and runs all of the server's health checks, so a failed one is followed by a pause.
+    // Each request costs a TLS handshake and runs all health checks, so a pause follows a failed one.
     const isReady = async (): Promise<boolean> => (await this.isReady()) || sleep(250, false);
     await this.server.waitUntil(isReady, START_TIMEOUT_MS);
   }

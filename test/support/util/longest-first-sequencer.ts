@@ -2,8 +2,8 @@
 // without the timings of an earlier run, Jest starts small files last, however long they take.
 
 /**
- * The files that start first, in this order, because they would otherwise run alone at the end. The witness tests keep a
- * dozen daemons busy, so their neighbors are files with a single thread.
+ * The files that start first, in this order, because they would otherwise run alone at the end. The witness tests keep
+ * a dozen daemons busy, so their neighbors are files with a single thread.
  */
 const STARTS_FIRST = [
   'sim/sim',
