@@ -188,6 +188,15 @@ describe('dmio backup remove', () => {
   });
 });
 
+it('does not fall back to an image from before a comparison if the newest one was modified', async () => {
+  await ok('set data --checksums off');
+  await backUp();
+  for (const leg of ['a.img', 'b.img']) overwrite(leg, MIB, 'untracked');
+  utimesSync((await backUp('--compare', 13)).image, 1, 1);
+  const { stdout } = await dmio('--json backup create data bk');
+  await expectCurrent(JSON.parse(stdout) as BackupReport);
+});
+
 it('backs up a device that is named like a verb', async () => {
   await ok('create ls --mirror c.img d.img --size 4M --assume-clean');
   await ok('backup create ls bk');
