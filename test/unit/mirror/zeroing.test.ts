@@ -6,7 +6,9 @@ import { DEFAULT_RESYNC_RATE } from '../../../core/mirror/background/throttle.ts
 import { UnzeroedMap } from '../../../core/mirror/bitmap/unzeroed-map.ts';
 import { UNZEROED } from '../../../core/mirror/format/bitmap-format.ts';
 import { addLeg } from '../../../core/mirror/legs/membership.ts';
+import { ZeroingBatch } from '../../../core/mirror/zeroing/batch.ts';
 import { isTooSlow } from '../../../core/mirror/zeroing/policy.ts';
+import { ZeroWriter } from '../../../core/mirror/zeroing/zero-writer.ts';
 import { at } from '../../sim/util/at.ts';
 import { Prng } from '../../support/util/prng.ts';
 import { MirrorFixture, FixtureLeg } from './mirror-fixture.ts';
@@ -102,6 +104,21 @@ it('reports that no leg accepts the zeros, until the background work succeeds ag
   fixture.advanceTime(60_000);
   expect(fixture.mirror.zeroing.progress()).toBeNull();
 });
+
+it.each([
+  ['write', false],
+  ['flush', false],
+  ['resync', false],
+  ['read', true],
+] as const)(
+  'after a %s error of a leg that stays, trusts its unflushed zeros: %s',
+  (kind, isTrusted) => {
+    const { mirror } = createUnzeroedMirror();
+    const batch = new ZeroingBatch(mirror, new ZeroWriter(mirror));
+    at(mirror.legs, 1).health.recordError(kind, ERRNO.EIO);
+    expect(batch.isOnActiveLegs).toBe(isTrusted);
+  },
+);
 
 it('copies the written regions to a new leg first, and has it in sync before the others are zeroed', () => {
   const fixture = new MirrorFixture(1000, { zeroed: true });

@@ -18,6 +18,7 @@ import {
   reportMirror,
 } from '../../../../kubernetes/rules/node.ts';
 import * as health from '../../../../kubernetes/rules/nodes.ts';
+import { markDiverged } from '../../../../kubernetes/rules/protocol.ts';
 import { dependsOnNode, isDisposable } from '../../../../kubernetes/rules/volume.ts';
 
 const GIB = 2 ** 30;
@@ -194,7 +195,8 @@ describe('a leg file on another node', () => {
   });
 
   it('is never obsolete if its leg has diverged', () => {
-    const volume = createVolume({ legs: { [A]: 'deleted' }, diverged: [A] }, { legs: [] });
+    const change = markDiverged(createVolume({ inSync: [B] }), A);
+    const volume = createVolume({ ...change, legs: { [A]: 'deleted' } }, { legs: [] });
     expect(moves.isObsoleteFile(new Map([['data', volume]]), file, [file])).toBe(false);
   });
 });
