@@ -1,13 +1,16 @@
 /*
  * Error numbers for the I/O path, which reports errors as positive numbers instead of throwing
  * exceptions.
+ *
+ * A disk can fail with about 20 errnos (`blk_status_to_errno` in block/blk-core.c), and a filesystem or
+ * FUSE server with any. A bad sector gives ENODATA, for example, and not EIO. Two rules follow:
+ *
+ * 1. Code lists the errors that are harmless in its situation, and takes every other for a failure of the disk.
+ * 2. dmiod's own errors have numbers above 4095 (MAX_ERRNO), so that no disk can return them.
  */
 
-/**
- * The errno values in use, with 0 for success. They match Linux (asm-generic/errno*.h), so that an
- * I/O engine can pass on the kernel's errors without translation.
- */
-export const ERRNO = {
+/** The errno values of Linux (asm-generic/errno*.h) that dmiod uses or that disks return, with 0 for success. */
+const LINUX_ERRNO = {
   OK: 0,
   EPERM: 1,
   ENOENT: 2,
@@ -37,13 +40,14 @@ export const ERRNO = {
   ENOLINK: 67,
   EBADMSG: 74,
   EOVERFLOW: 75,
+  EREMCHG: 78,
   EILSEQ: 84,
-  /** The bio must be submitted again when its device has resumed, like dm's DM_ENDIO_REQUEUE. */
   ERESTART: 85,
   EOPNOTSUPP: 95,
   ECONNRESET: 104,
   ENOTCONN: 107,
   ESHUTDOWN: 108,
+  ETOOMANYREFS: 109,
   ETIMEDOUT: 110,
   ESTALE: 116,
   EUCLEAN: 117,
@@ -53,8 +57,30 @@ export const ERRNO = {
   ECANCELED: 125,
 } as const;
 
-/** A bit above the range of Linux errno values, which ends at 4095 (MAX_ERRNO). */
+const MAX_ERRNO = 0xfff;
 const SYNC_ERROR_FLAG = 0x1000;
+const OWN_ERROR_FLAG = 0x2000;
+
+/** The errors of Linux and of dmiod. Messages show each of the latter as the errno in its low bits. */
+export const ERRNO = {
+  ...LINUX_ERRNO,
+  /** dmiod has stopped waiting for the bio, which the device may still execute. */
+  TIMED_OUT: OWN_ERROR_FLAG | LINUX_ERRNO.ETIMEDOUT,
+  /** A remote device has no connection. */
+  DISCONNECTED: OWN_ERROR_FLAG | LINUX_ERRNO.ENOTCONN,
+  /** The sectors do not exist, because the file has been truncated, or the device is absent or closed. */
+  SECTORS_MISSING: OWN_ERROR_FLAG | LINUX_ERRNO.ENXIO,
+  /** The server of a remote device now offers a different export. */
+  REPLACED: OWN_ERROR_FLAG | LINUX_ERRNO.ESTALE,
+  /** The data has been read, but does not match the mirror's checksum. */
+  BAD_CHECKSUM: OWN_ERROR_FLAG | LINUX_ERRNO.EILSEQ,
+  /** The READ selects a leg that the mirror does not have (`selectCopy`). */
+  NO_SUCH_LEG: OWN_ERROR_FLAG | LINUX_ERRNO.ENODATA,
+  /** The bio must be submitted again when its device has resumed, like dm's DM_ENDIO_REQUEUE. */
+  REQUEUE: OWN_ERROR_FLAG | LINUX_ERRNO.ERESTART,
+  /** The export is being removed. */
+  SHUTTING_DOWN: OWN_ERROR_FLAG | LINUX_ERRNO.ESHUTDOWN,
+} as const;
 
 /**
  * Returns the error that a device reports when syncing its cache has failed with `errno`.
@@ -70,11 +96,11 @@ export function toSyncError(errno: number): number {
 
 /** Returns true for a result of `toSyncError` other than EIO. */
 export function isSyncError(errno: number): boolean {
-  return errno >= SYNC_ERROR_FLAG;
+  return (errno & SYNC_ERROR_FLAG) !== 0;
 }
 
 const NAMES: ReadonlyMap<number, string> = new Map(
-  Object.entries(ERRNO).map(([name, number]) => [number, name]),
+  Object.entries(LINUX_ERRNO).map(([name, number]) => [number, name]),
 );
 
 /**
@@ -82,7 +108,7 @@ const NAMES: ReadonlyMap<number, string> = new Map(
  * This is for messages, not for the hot path.
  */
 export function errnoName(errno: number): string {
-  const original = isSyncError(errno) ? errno & ~SYNC_ERROR_FLAG : errno;
+  const original = errno & MAX_ERRNO;
   return NAMES.get(original) ?? `errno ${String(original)}`;
 }
 

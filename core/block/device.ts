@@ -77,7 +77,7 @@ export interface RemoteControl {
   readonly isFailed: boolean;
   /**
    * The server's errno if the latest failure of the device was an error reply to a FLUSH that no bio had asked
-   * for, or 0. The device drops its connections then, so its bios fail only with ENOTCONN.
+   * for, or 0. The device drops its connections then, so its bios fail only with DISCONNECTED.
    */
   readonly flushErrno?: number;
   /** Makes all requests in flight fail promptly. */

@@ -1,5 +1,7 @@
 // The operations and flags of a bio, named after the kernel's REQ_OP_* and REQ_* constants.
 
+import { ERRNO } from '../base/errno.ts';
+
 /** The operations of a bio. The values match `enum req_op` in the kernel's blk_types.h. */
 export const REQ_OP = {
   READ: 0,
@@ -58,13 +60,13 @@ export const REQ_FLAG = {
    * Asks a mirror to verify this READ against its checksums, even if it does not verify all reads.
    * Set the flag if the data will be stored again under a new checksum, because corruption on one
    * leg would otherwise become undetectable. A block that is corrupt on all legs fails the read with
-   * EILSEQ. Other devices ignore the flag.
+   * BAD_CHECKSUM. Other devices ignore the flag.
    */
   VERIFY: 128,
   /**
    * A field of 7 bits, which `selectCopy` fills. A mirror serves such a READ from one leg and does not
    * verify it, so that a sender with checksums of its own can examine each copy. The read fails with
-   * EIO if that leg has no current copy, and with ENODATA if there is no such leg. Other devices
+   * EIO if that leg has no current copy, and with NO_SUCH_LEG if there is no such leg. Other devices
    * ignore the field.
    */
   COPY: 0x7f00,
@@ -96,4 +98,12 @@ export function isWriteOp(op: ReqOp): boolean {
 
 export function hasData(op: ReqOp): boolean {
   return op === REQ_OP.READ || op === REQ_OP.WRITE;
+}
+
+/**
+ * Returns true if a device has declined an optional operation, and so has changed no data. For a READ, WRITE
+ * or FLUSH, EOPNOTSUPP is a failure like any other. A detached NVMe namespace returns it (`nvme_error_status`).
+ */
+export function isDeclined(op: ReqOp, errno: number): boolean {
+  return errno === ERRNO.EOPNOTSUPP && (op === REQ_OP.DISCARD || op === REQ_OP.WRITE_ZEROES);
 }

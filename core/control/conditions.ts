@@ -231,6 +231,12 @@ function classifyContent(status: LegStatus): Problem | null {
   return { ...otherData, disk, link, sign: 'content' };
 }
 
+/** The errors that concern space, permissions, or the way to a leg. Any other suggests broken media. */
+const ERRNOS_OF_INTACT_MEDIA = new Set([
+  ...['ENOSPC', 'EDQUOT', 'EFBIG', 'EPERM', 'EROFS'],
+  ...['ENOTCONN', 'ETIMEDOUT', 'ENXIO', 'ENODEV', 'ESTALE'],
+]);
+
 /** The causes that say only that the leg's host was away. */
 const ABSENCES = new Set(['unreachable', 'host-stopped', 'unavailable', undefined]);
 
@@ -249,9 +255,9 @@ function classifyPresentLeg(device: DeviceStatus, found: LegStatus, isProvided: 
   const obstacle = isProvided && lastError?.code === 'no-leg' ? undefined : lastError?.message;
   const isRetried = recovery?.code === 'retrying' || recovery === null;
   const isOnPeer = isPeerLeg(leg);
-  // EIO indicates broken media. The alert about any other failure is sent before the first automatic
+  // Most errors indicate broken media. The alert about any other failure is sent before the first automatic
   // attempt, and must already say what to do. Neither applies while the leg may have the only copy of a block.
-  const isBroken = cause?.code === 'io-error' && cause.errno === 'EIO';
+  const isBroken = cause?.code === 'io-error' && !ERRNOS_OF_INTACT_MEDIA.has(cause.errno);
   const isSuspect = isBroken || (isRetried && !isOnPeer && (state === 'failed' || isLegUri(leg)));
   const hasFailedAgain = isOnPeer
     ? attempts > 0 && !isRetried && !wasHostAway

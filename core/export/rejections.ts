@@ -38,7 +38,7 @@ interface RejectionInfo {
  */
 export const REJECTIONS: Readonly<Record<Rejection, RejectionInfo>> = {
   [REJECTION.NONE]: { errno: ERRNO.OK, message: 'no error' },
-  [REJECTION.SHUTTING_DOWN]: { errno: ERRNO.ESHUTDOWN, message: 'the export is shutting down' },
+  [REJECTION.SHUTTING_DOWN]: { errno: ERRNO.SHUTTING_DOWN, message: 'the export is shutting down' },
   [REJECTION.UNKNOWN_COMMAND]: { errno: ERRNO.EINVAL, message: 'the command is not supported' },
   [REJECTION.UNKNOWN_FLAG]: { errno: ERRNO.EINVAL, message: 'the command has an unknown flag' },
   [REJECTION.WRONG_FLAG]: {
@@ -72,13 +72,13 @@ export const REJECTIONS: Readonly<Record<Rejection, RejectionInfo>> = {
 
 const ERRNO_MESSAGES: Readonly<Record<number, string>> = {
   [ERRNO.EIO]: 'input/output error',
-  [ERRNO.ENXIO]: 'input/output error: the device has shrunk',
+  [ERRNO.SECTORS_MISSING]: 'input/output error: the device has shrunk',
   [ERRNO.ENOSPC]: 'no space left on the device',
   [ERRNO.EDQUOT]: 'no space left: disk quota exceeded',
   [ERRNO.ENOMEM]: 'the request exceeds the memory limit of the server',
   [ERRNO.EROFS]: 'the device is read-only',
   [ERRNO.EPERM]: 'writing to the device is not permitted',
-  [ERRNO.ESHUTDOWN]: 'the export is shutting down',
+  [ERRNO.SHUTTING_DOWN]: 'the export is shutting down',
 };
 
 /** The messages are encoded once at startup, so that sending an error reply allocates nothing. */

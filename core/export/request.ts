@@ -469,7 +469,7 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
    *
    * If the bio failed, there are four cases:
    *
-   * - A forwarder has lost its connection (ERESTART), or the device holds its clients because another
+   * - A forwarder has lost its connection (REQUEUE), or the device holds its clients because another
    *   host has taken it over. The request waits as for a suspended device.
    * - The bio is a read, and a timed-out I/O still pins the slot. The session quarantines the slot,
    *   and the request is retried in a new one.
@@ -484,7 +484,7 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
       this.target.zeroing.onComplete(bio.sectors, this.bioSubmittedMs);
     if (bio.error !== 0) {
       const isHeld = this.target.isTakenOver() && this.target.suspension.isActive;
-      if (bio.error === ERRNO.ERESTART || isHeld) this.owner.onDeviceSuspended(this);
+      if (bio.error === ERRNO.REQUEUE || isHeld) this.owner.onDeviceSuspended(this);
       else if (bio.op !== REQ_OP.READ || !this.bufferRef.wasPinned) this.onError(bio.error);
       else if (this.bufferRef.isPinned) this.owner.onBufferQuarantined(this);
       else this.retry();

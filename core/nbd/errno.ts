@@ -30,7 +30,7 @@ export function toNbdError(errno: number, type: number, flags: number): NbdError
     case ERRNO.EDQUOT:
     case ERRNO.EFBIG:
       return NBD_ERROR.ENOSPC;
-    case ERRNO.ESHUTDOWN:
+    case ERRNO.SHUTTING_DOWN:
       return NBD_ERROR.ESHUTDOWN;
     case ERRNO.EOVERFLOW:
       return type === COMMAND.READ && (flags & COMMAND_FLAG.DF) !== 0

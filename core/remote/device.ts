@@ -52,7 +52,7 @@ import { bioError, type BlockDevice, type RemoteControl } from '../block/device.
 import type { QueueLimits } from '../block/limits.ts';
 import type { Loop } from '../block/loop.ts';
 import type { ZeroQuery } from '../block/extent.ts';
-import { REQ_OP } from '../block/op.ts';
+import { isDeclined, REQ_OP } from '../block/op.ts';
 import { COMMAND, COMMAND_FLAG, TRANSMISSION_FLAG } from '../nbd/proto.ts';
 import { Deadlines, AgeList } from './deadlines.ts';
 import { hasTransmissionFlag, toQueueLimits } from './capabilities.ts';
@@ -142,7 +142,7 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   private mustFailNextFlush = false;
   /** True once `rejectServer` has been called. The device then never reconnects or recovers. */
   private isServerRejected = false;
-  private failureErrno: number = ERRNO.ENOTCONN;
+  private failureErrno: number = ERRNO.DISCONNECTED;
   private failureReason = '';
 
   constructor(options: RemoteDeviceOptions) {
@@ -204,7 +204,7 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
    * flushed.
    */
   get isStale(): boolean {
-    return this.failureErrno === ERRNO.ESTALE;
+    return this.failureErrno === ERRNO.REPLACED;
   }
 
   isVerifying(slot: number): boolean {
@@ -323,8 +323,8 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
    * verification READ only advances the verification of its link.
    *
    * A successful sync request is held back while other sync requests are unanswered. The held
-   * requests complete when the last one is answered, or fail as soon as one fails with an error
-   * other than EOPNOTSUPP. If the server refused a TRIM or WRITE_ZEROES as too long, the device
+   * requests complete when the last one is answered, or fail as soon as one fails without
+   * having been declined. If the server refused a TRIM or WRITE_ZEROES as too long, the device
    * lowers its limits and fails the bio with EOPNOTSUPP.
    */
   onRequestCompleted(link: RemoteLink, request: RemoteRequest, errno: number): void {
@@ -338,12 +338,11 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     }
     this.links.onReply(link, request);
     const wasSync = isSyncRequest(request);
+    // A declined request must not fail the other concurrent sync requests, because the server did not attempt it.
+    const roundErrno = request.bio !== null && isDeclined(request.bio.op, errno) ? 0 : errno;
     const hasConcurrentSyncs = wasSync && this.links.hasSyncsOn(link);
     if (hasConcurrentSyncs && errno === 0) this.flushRound.addSucceeded(request);
     else this.onReply(request, errno);
-    // Do not let EOPNOTSUPP fail the other concurrent sync requests, because that error means that
-    // the server did not attempt this request.
-    const roundErrno = errno === ERRNO.EOPNOTSUPP ? 0 : errno;
     if (wasSync && (roundErrno !== 0 || !hasConcurrentSyncs)) this.finishFlushRound(roundErrno);
     if (this.queue.length > 0) this.drainQueue();
   }
@@ -532,11 +531,11 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   /**
    * Fails the device permanently, because the server that answered is not the original one or is
    * incompatible with it. `isTruncated` means that the export has lost data, and makes bios fail
-   * with ESTALE.
+   * with REPLACED.
    */
   rejectServer(reason: string, isTruncated: boolean): void {
     this.isServerRejected = true;
-    if (isTruncated) this.failureErrno = ERRNO.ESTALE;
+    if (isTruncated) this.failureErrno = ERRNO.REPLACED;
     this.failDevice(reason);
   }
 
@@ -701,7 +700,7 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
 
   private failUnanswered(request: RemoteRequest): void {
     if (request.bio !== null) this.markLossReported(request.bio);
-    this.completeRequest(request, request.isOverdue ? ERRNO.ETIMEDOUT : this.failureErrno);
+    this.completeRequest(request, request.isOverdue ? ERRNO.TIMED_OUT : this.failureErrno);
   }
 
   /**

@@ -3,7 +3,7 @@
  *
  * A forwarder differs from a remote leg (device.ts) in three ways:
  *
- * 1. It never gives up. When the connection is lost, unanswered bios complete with ERESTART. Their
+ * 1. It never gives up. When the connection is lost, unanswered bios complete with REQUEUE. Their
  *    sessions then wait as for a suspended device, and drop the requests of clients that have left.
  * 2. Every write has FUA. A client survives a power cut of the serving host, and would otherwise
  *    continue without knowing that writes in that host's cache are gone.
@@ -25,7 +25,7 @@ import { RemoteRequest } from './request.ts';
 const MAX_REQUESTS = 1024;
 
 export interface ForwardListener {
-  /** Called before any bio completes with ERESTART. New bios should wait from now on. */
+  /** Called before any bio completes with REQUEUE. New bios should wait from now on. */
   onLost(): void;
   /** Called when the transport no longer uses the connection. */
   onReleased(reason: string): void;
@@ -118,7 +118,7 @@ export class Forwarder implements LinkOwner {
   }
 
   private restart(bio: Bio): void {
-    this.complete(bio, this.isClosing ? ERRNO.ESHUTDOWN : ERRNO.ERESTART);
+    this.complete(bio, this.isClosing ? ERRNO.SHUTTING_DOWN : ERRNO.REQUEUE);
   }
 
   private complete(bio: Bio, errno: number): void {

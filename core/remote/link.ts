@@ -461,7 +461,7 @@ export class RemoteLink {
    * counts as unanswered.
    */
   private completeRequest(tag: number, request: RemoteRequest, errno: number): void {
-    if (errno === ERRNO.ESHUTDOWN) {
+    if (errno === ERRNO.SHUTTING_DOWN) {
       // Treat the request as unanswered. The device then resends the request after reconnecting, or
       // fails it if the device itself has failed.
       this.disconnect('the server is shutting down', false);
@@ -504,8 +504,8 @@ function zeroBytes(bio: Bio, start: number, end: number): void {
 }
 
 /**
- * Returns the errno for an NBD error code, or 0 for success. NBD codes equal the Linux errno values
- * of the same names. A code that the NBD specification does not define becomes EIO.
+ * Returns the errno for an NBD error code, or 0 for success. Most NBD codes equal the Linux errno
+ * values of the same names. A code that the NBD specification does not define becomes EIO.
  */
 function nbdErrorToErrno(error: number): number {
   switch (error) {
@@ -516,8 +516,9 @@ function nbdErrorToErrno(error: number): number {
     case NBD_ERROR.EINVAL:
     case NBD_ERROR.ENOSPC:
     case NBD_ERROR.EOVERFLOW:
-    case NBD_ERROR.ESHUTDOWN:
       return error;
+    case NBD_ERROR.ESHUTDOWN:
+      return ERRNO.SHUTTING_DOWN;
     case NBD_ERROR.ENOTSUP:
       return ERRNO.EOPNOTSUPP;
     default:

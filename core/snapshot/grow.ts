@@ -243,7 +243,7 @@ export class Growth {
   private *copySlot(next: Tables, from: number, to: number, buffer: IoBuffer): Task {
     const { io, tables, chunkSectors: sectors } = this.store;
     const read = yield* attempt(io.read(tables.getSlotSector(from), sectors, buffer));
-    if (hasErrno(read, ERRNO.EILSEQ)) {
+    if (hasErrno(read, ERRNO.BAD_CHECKSUM)) {
       next.exceptions.kinds[to] = SLOT.UNREADABLE;
       const sector = next.exceptions.get(to).chunk * sectors;
       this.store.options.onEvent({ kind: 'snapshot-chunk-unreadable', sector });

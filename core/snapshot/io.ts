@@ -169,7 +169,8 @@ export class DeviceIo {
       );
       if (result.ok) return;
       if (bufferRef.wasPinned) continue;
-      if (!hasErrno(result, ERRNO.EILSEQ) && !hasErrno(result, ERRNO.ENODATA)) this.readErrors += 1;
+      if (!hasErrno(result, ERRNO.BAD_CHECKSUM) && !hasErrno(result, ERRNO.NO_SUCH_LEG))
+        this.readErrors += 1;
       throw new SnapshotError(result.failure);
     }
   }
@@ -181,7 +182,7 @@ export class DeviceIo {
   *readCopies(sector: number, sectors: number, buffer: IoBuffer, accept: () => boolean): Task {
     for (let index = 0; index < MAX_REGIONS; index += 1) {
       const result = yield* attempt(this.read(sector, sectors, buffer, selectCopy(index)));
-      if (result.ok ? accept() : hasErrno(result, ERRNO.ENODATA)) return;
+      if (result.ok ? accept() : hasErrno(result, ERRNO.NO_SUCH_LEG)) return;
     }
   }
 

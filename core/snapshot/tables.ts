@@ -186,7 +186,7 @@ export class Tables {
       bad.set(block, [...(bad.get(block) ?? []), index]);
     }
     for (const [block, indexes] of bad) {
-      const lost = yield* this.salvage(block, indexes, buffer, hasErrno(read, ERRNO.EILSEQ));
+      const lost = yield* this.salvage(block, indexes, buffer, hasErrno(read, ERRNO.BAD_CHECKSUM));
       for (const index of lost) this.recordDamage(index, damage);
       this.unsavedBlocks.add(block);
     }

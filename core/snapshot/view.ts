@@ -165,7 +165,7 @@ class ViewRead implements DmIoOwner, Completion {
     const isCurrent = place === region.sector && this.reversions === this.view.store.reversions;
     // A mismatch in data that has moved meanwhile says nothing about the snapshot.
     const isOutdated =
-      region.error === ERRNO.EILSEQ && !(isCurrent && this.run.sectors === region.count);
+      region.error === ERRNO.BAD_CHECKSUM && !(isCurrent && this.run.sectors === region.count);
     if (region.error !== 0 && !isOutdated) {
       bio.error = region.error;
       this.complete();

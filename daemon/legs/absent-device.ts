@@ -9,7 +9,7 @@ import type { Loop } from '../../core/block/loop.ts';
 
 /**
  * Represents a missing leg. Callers should send no I/O to this device, and every bio fails with
- * ENXIO.
+ * SECTORS_MISSING.
  */
 export class AbsentDevice implements BlockDevice {
   readonly name: string;
@@ -24,7 +24,7 @@ export class AbsentDevice implements BlockDevice {
   }
 
   submit(bio: Bio): void {
-    bio.error = ERRNO.ENXIO;
+    bio.error = ERRNO.SECTORS_MISSING;
     this.loop.defer(bio);
   }
 }

@@ -41,8 +41,8 @@ export interface LegHandle {
    */
   readonly syncFds: readonly number[];
   readonly direct: boolean;
-  /** True for a disk that needs daemon/host/files/verified-discard.ts. */
-  readonly verifiesDiscards: boolean;
+  /** The one of `syncFds` that reads past the cache, or -1. See daemon/host/files/uncached-read.ts. */
+  readonly uncachedFd: number;
   /** The filesystem or disk of a local leg, or null for a remote leg. */
   readonly storage: Storage | null;
   readonly sectors: number;

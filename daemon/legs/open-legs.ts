@@ -695,10 +695,10 @@ function toLegHandle(path: string, device: LegDevice): LegHandle {
   const { sectors, limits } = device;
   if (device instanceof RemoteLeg) {
     const { spec } = device;
-    const none = { fd: -1, syncFds: [], direct: false, verifiesDiscards: false, storage: null };
+    const none = { fd: -1, syncFds: [], direct: false, uncachedFd: -1, storage: null };
     return { path, openId: spec.id, ...none, sectors, limits, remote: spec };
   }
-  const { openId, fd, syncFds, isDirect: direct, verifiesDiscards, storage } = device;
-  const file = { fd, syncFds, direct, verifiesDiscards, storage };
+  const { openId, fd, syncFds, isDirect: direct, uncachedFd, storage } = device;
+  const file = { fd, syncFds, direct, uncachedFd, storage };
   return { path, openId, ...file, sectors, limits, remote: null };
 }

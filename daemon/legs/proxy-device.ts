@@ -107,7 +107,7 @@ export class ProxyBlockDevice implements BlockDevice {
     } catch (error) {
       if (!isOperationalError(error)) throw error;
       // The request could not be carried out, for example because the leg has timed out or is closed.
-      return ERRNO.ENXIO;
+      return ERRNO.SECTORS_MISSING;
     }
   }
 }

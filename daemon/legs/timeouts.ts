@@ -145,7 +145,7 @@ export class LegTimeouts implements CallTimeouts {
 }
 
 /**
- * A view of an open file on which a bio fails with ENXIO when it times out. The view copies the data,
+ * A view of an open file on which a bio fails with SECTORS_MISSING when it times out. The view copies the data,
  * so that an abandoned read cannot overwrite the caller's buffer later.
  */
 export class TimedFile implements BlockDevice {

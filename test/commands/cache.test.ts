@@ -1,7 +1,8 @@
 // Tests the `--cache` option of a leg (a file or disk that stores a device's data): parsing,
-// persistence across a restart, and the effect on the file descriptor. `--cache none` opens the leg
+// persistence across a restart, and the effect on the page cache. `--cache none` opens the leg
 // with O_DIRECT, and `--cache writeback` uses the page cache.
-import { constants, mkdirSync, readdirSync, readFileSync, readlinkSync } from 'node:fs';
+import { mkdirSync, readdirSync, readFileSync } from 'node:fs';
+import { basename } from 'node:path';
 
 import { needs } from '../support/capabilities.ts';
 import { runProgram } from '../support/process/run.ts';
@@ -17,26 +18,9 @@ import {
   stop,
 } from '../support/daemon/in-process.ts';
 
-/**
- * Returns true if any descriptor of this process has the leg open with O_DIRECT. `leg` must be an
- * absolute path. Fails the test if the leg is not open.
- */
+/** Returns true if little of the leg is in the page cache, although 512 KiB have just been written. */
 function isDirect(leg: string): boolean {
-  const fds = readdirSync('/proc/self/fd').filter((fd) => readFdLink(fd) === leg);
-  expect(fds.length).toBeGreaterThan(0);
-  return fds.some((fd) => {
-    const flags = /^flags:\s*([0-7]+)$/m.exec(readFileSync(`/proc/self/fdinfo/${fd}`, 'utf8'));
-    return (parseInt(flags?.[1] ?? '', 8) & constants.O_DIRECT) !== 0;
-  });
-}
-
-/** Returns the path that the descriptor `fd` of this process refers to, or "" if it is closed. */
-function readFdLink(fd: string): string {
-  try {
-    return readlinkSync(`/proc/self/fd/${fd}`);
-  } catch {
-    return ''; // The descriptor was closed after the directory was listed.
-  }
+  return Number(runProgram('fincore', '-bno', 'RES', path(leg))) < MIB / 2;
 }
 
 it.each([
@@ -54,14 +38,12 @@ it.each([
 
 it('keeps the cache mode across a restart', async () => {
   createSparseFile('c.img', MIB);
-  // With io_uring, even a cached leg has a descriptor with O_DIRECT, for background reads.
   await start('engine = "node"');
   await ok('create data --mirror a.img b.img --size 1M --cache a.img=none');
-  expect(isDirect(path('a.img'))).toBe(true);
   await ok('create single --linear c.img --cache none');
   await restart();
-  const directFlags = ['a.img', 'b.img', 'c.img'].map((leg) => isDirect(path(leg)));
-  expect(directFlags).toEqual([true, false, true]);
+  for (const name of ['data', 'single']) await expectIo(name, 'write -P 7 512k 512k');
+  expect(['a.img', 'b.img', 'c.img'].map(isDirect)).toEqual([true, false, true]);
   await expectIo('data', 'write -P 7 100 5000', 'read -P 7 100 5000', 'read -P 0 0 100');
 });
 
@@ -93,8 +75,12 @@ describe('a leg on a disk', () => {
     try {
       await start();
       await ok('create data --linear', disk);
-      expect(isDirect(disk)).toBe(true);
       await expectIo('data', 'write -P 7 100 5000', 'read -P 7 100 5000', 'read -P 0 0 100');
+      const countReads = (): number =>
+        parseInt(readFileSync(`/sys/block/${basename(disk)}/stat`, 'ascii'));
+      const before = countReads();
+      await expectIo('data', 'read -P 7 100 5000');
+      expect(countReads()).toBeGreaterThan(before);
       await stop();
     } finally {
       runProgram('losetup', '-d', disk);

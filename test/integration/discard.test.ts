@@ -1,4 +1,4 @@
-// Tests TRIM on SATA disks with a real daemon. The disks are loop devices, which can both discard and
+// Tests TRIM and zeroing on disks with a real daemon. The disks are loop devices, which can both discard and
 // zero. Bind mounts over their files in sysfs therefore deny those abilities. A private mount namespace
 // would keep the filesystems of concurrent tests mounted.
 import { readFileSync, statSync, writeFileSync } from 'node:fs';
@@ -6,7 +6,7 @@ import { basename, join } from 'node:path';
 
 import { call } from '../../cli/client/connection.ts';
 import { needs } from '../support/capabilities.ts';
-import { mountExport } from '../support/process/faulty-leg.ts';
+import { mountExport, mountSmallTmpfs } from '../support/process/faulty-leg.ts';
 import { createNbdkit, type ServerProcess } from '../support/process/nbd-servers.ts';
 import { describeOnEachEngine, dmio } from '../support/process/programs.ts';
 import { runProgram, runSync } from '../support/process/run.ts';
@@ -105,7 +105,15 @@ async function createMirror(
 }
 
 function expectIo(...commands: readonly string[]): void {
-  const args = ['-f', 'raw', '-d', 'unmap', ...commands.flatMap((command) => ['-c', command])];
+  const args = [
+    '-f',
+    'raw',
+    '-t',
+    'writeback',
+    '-d',
+    'unmap',
+    ...commands.flatMap((command) => ['-c', command]),
+  ];
   const result = runSync(dir, 'qemu-io', ...args, `nbd+unix:///data?socket=${dir}/nbd.sock`);
   expect(result).toMatchObject({ code: 0 });
 }
@@ -161,6 +169,36 @@ describeOnEachEngine((engine) => {
     expect(disks.map(readDiscardedSectors)).toEqual(discardedSectors);
   });
 
+  it('sends a discard, and not a zeroing command, to disks that have both', async () => {
+    const disks = ['a', 'b'].map((name) => ({ ...createSsd(name), deniedLimits: [] }));
+    await createMirror(engine, disks);
+    const expected = disks.map((disk) => readDiscardedSectors(disk) + (10 * MIB) / 512);
+    expectIo(`write -P 7 0 ${DATA_BYTES}`, 'discard 1M 10M');
+    expect(disks.map(readDiscardedSectors)).toEqual(expected);
+    expectZerosOnlyIn(disks, MIB, 11 * MIB);
+  });
+
+  it('discards and zeroes ranges that are dirty in the page cache', async () => {
+    const disks = [{ ...createSsd('a'), deniedLimits: [] }, createSsd('b')];
+    await createMirror(engine, disks, '--cache', 'writeback');
+    expectIo(`write -P 7 0 ${DATA_BYTES}`, 'discard 1536 4M', `write -z ${4 * MIB + 1536} 1M`);
+    expect(await listMissingDiscards()).toEqual([undefined, undefined]);
+    expectDmio('status', 'data', '--check');
+    expectDmio('remove', 'data');
+    for (const disk of disks) expect(getAllocatedBytes(disk)).toBeLessThan(DISK_BYTES - 3 * MIB);
+    expectZerosOnlyIn(disks, 1536, 1536 + 5 * MIB);
+  });
+
+  it('zeroes without a resync if one filesystem refuses FALLOC_FL_ZERO_RANGE', async () => {
+    const paths = [join(mountSmallTmpfs(dir, 32), 'a'), join(dir, 'b')];
+    await createMirror(
+      engine,
+      paths.map((path) => ({ path, image: path, deniedLimits: [] })),
+    );
+    expectIo(`write -P 7 0 ${DATA_BYTES}`, 'write -z 1M 1M', 'write -z 2M 1M', 'read -P 0 1M 2M');
+    expect(expectDmio('events', 'data', '--json')).not.toContain('resync-started');
+  });
+
   it('sends no discards to an SSD beside a hard disk, and says so', async () => {
     const ssd = createSsd('a');
     const disks = [ssd, createHardDisk('b')];
@@ -198,9 +236,4 @@ describeOnEachEngine((engine) => {
       expectZerosOnlyIn(disks, 512, 512 + 10 * MIB, 0);
     });
   });
-});
-
-it('does not rely on a read through the page cache', async () => {
-  await createMirror('auto', [createSsd('a'), createSsd('b')], '--cache', 'writeback');
-  expect(await listMissingDiscards()).toEqual(['unsupported', 'unsupported']);
 });

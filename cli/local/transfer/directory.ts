@@ -44,7 +44,7 @@ import {
 } from './plan.ts';
 import { once } from 'node:events';
 import { createServer } from 'node:net';
-import { getErrorCode } from '../../../daemon/host/os/system-error.ts';
+import { getErrorCode, isDiskError } from '../../../daemon/host/os/system-error.ts';
 
 const WORK_IMAGE = 'next.part';
 const WORK_STATE = WORK_IMAGE + MANIFEST_SUFFIX;
@@ -322,7 +322,7 @@ export class WorkImage implements TransferTarget {
   /** Reports a bad sector as corruption, so that a comparison overwrites it. */
   read(buffer: Uint8Array, offsetBytes: number): Promise<ByteRange[]> {
     const whole = { offsetBytes, lengthBytes: buffer.length };
-    return this.files.read(buffer, offsetBytes).catch(fallBackOn(['EIO'], [whole]));
+    return this.files.read(buffer, offsetBytes).catch(fallBackOn(isDiskError, [whole]));
   }
 
   write(buffer: Uint8Array, offsetBytes: number): Promise<void> {

@@ -112,7 +112,7 @@ export class LegComparison {
 
   /** True if every read failed because the leg's NBD server is unreachable. */
   get allUnreachable(): boolean {
-    return this.legs.every((_, i) => this.errors[i] === ERRNO.ENOTCONN);
+    return this.legs.every((_, i) => this.errors[i] === ERRNO.DISCONNECTED);
   }
 
   get areEqual(): boolean {

@@ -51,14 +51,14 @@ export class ChecksumIo implements DmIoOwner {
   /**
    * Starts a READ, WRITE or WRITE_ZEROES of a range that is relative to the start of the leg's
    * checksum area. For a WRITE, `bytes` must already hold the data. `done` is called from the event
-   * loop with 0 or an errno, which is ENXIO if the leg is inactive or has no checksum area.
+   * loop with 0 or an errno, which is SECTORS_MISSING if the leg is inactive or has no checksum area.
    */
   start(leg: Leg, op: ReqOp, range: SectorRange, done: (errno: number) => void): void {
     assert(this.leg === null, 'a checksum transfer is already in flight');
     const { firstSector: sector, sectors } = range;
     const area = getChecksumArea(this.mirror, leg);
     if (area === null || !leg.isActive) {
-      this.mirror.loop.defer({ complete: () => done(ERRNO.ENXIO) });
+      this.mirror.loop.defer({ complete: () => done(ERRNO.SECTORS_MISSING) });
       return;
     }
     assert(sector + sectors <= area.sectors, 'checksum transfer beyond the checksum area');

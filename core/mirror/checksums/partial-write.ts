@@ -124,7 +124,7 @@ export class PartialWrite implements PartialBlocks, LegComparisonOwner {
         if (!isVerifiable || cache.matches(block, computeCopyChecksum(comparison, i, block)))
           continue;
         leg.recordCorruptBlock(sector);
-        errno = ERRNO.EILSEQ;
+        errno = ERRNO.BAD_CHECKSUM;
       }
       mirror.legErrors.handleReadError(leg, sector, sectors, errno);
     }

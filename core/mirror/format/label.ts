@@ -89,7 +89,12 @@ function* readAroundBadUnits(
   return yield* readAroundBadUnits(client, disk, target, sector + half, half, unreadable);
 }
 
-const NO_RESPONSE: readonly number[] = [ERRNO.ETIMEDOUT, ERRNO.ENOTCONN, ERRNO.ENXIO, ERRNO.ENODEV];
+const NO_RESPONSE: readonly number[] = [
+  ERRNO.TIMED_OUT,
+  ERRNO.DISCONNECTED,
+  ERRNO.SECTORS_MISSING,
+  ERRNO.ENODEV,
+];
 
 /** Returns `Label.sizes`, and reads only the records. */
 export function* readLabelSizes(client: DmIoClient, device: BlockDevice): Task<readonly number[]> {
@@ -117,7 +122,7 @@ export function* writeLabel(
   for (const recordSector of RECORD_SECTORS) {
     const sector = recordSector - (recordSector % halfSectors);
     const { errno, bytes } = yield* readSectors(client, disk, sector, halfSectors);
-    if (errno === ERRNO.ETIMEDOUT) return errno;
+    if (errno === ERRNO.TIMED_OUT) return errno;
     const listed = errno === ERRNO.OK ? decodeRecord(getSector(bytes, recordSector - sector)) : [];
     const label = encodeLabel(sizes.every((size) => listed.includes(size)) ? listed : sizes);
     const half = label.subarray(sectorsToBytes(sector), sectorsToBytes(sector + halfSectors));

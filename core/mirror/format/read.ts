@@ -98,11 +98,11 @@ export function* readSuperblocks(
   function* readCopy(sector: number): Task<DecodedSuperblock> {
     if (both.errno === ERRNO.OK) return decode(both.bytes, sectorsToBytes(sector - b), diskSectors);
     const { errno, bytes } =
-      both.errno === ERRNO.ETIMEDOUT
+      both.errno === ERRNO.TIMED_OUT
         ? both
         : yield* readSectors(client, device, sector, SUPERBLOCK_SECTORS);
     if (errno === ERRNO.OK) return decode(bytes, 0, diskSectors);
-    const isUnreachable = errno === ERRNO.ENOTCONN || errno === ERRNO.ETIMEDOUT;
+    const isUnreachable = errno === ERRNO.DISCONNECTED || errno === ERRNO.TIMED_OUT;
     const reason = `cannot be read: ${errnoName(errno)}`;
     return { kind: 'invalid', reason, isUnreadable: true, isUnreachable };
   }

@@ -11,7 +11,7 @@
  * - No flush of the mirror completes until every flush or FUA write that failed on a leg has
  *   completed on all legs, and its error has been handled.
  * - A successful READ from the leg is deferred, because a server that lost acknowledged writes may
- *   have restarted and returned old data. If the leg is then ejected, the READ fails with ETIMEDOUT
+ *   have restarted and returned old data. If the leg is then ejected, the READ fails with TIMED_OUT
  *   and is retried on another leg. If the leg stays, the reader checks whether the data is still
  *   valid (`Leg.getTrustLevel`).
  * - A successful FUA write on the leg is turned into EIO, because the failed flush may have dropped
@@ -138,14 +138,14 @@ export class PendingFlushErrors implements CompletionHook, Completion {
 
   /**
    * Runs from the event loop. Retries the completion of each deferred read: the read is deferred
-   * once more if its leg still has an unhandled failure, and fails with ETIMEDOUT if its leg was
+   * once more if its leg still has an unhandled failure, and fails with TIMED_OUT if its leg was
    * ejected. Then resumes the waiting flushes, unless a failed request is still in flight.
    */
   complete(): void {
     const { deferredReads } = this;
     this.deferredReads = [];
     for (const { bio, leg } of deferredReads) {
-      if (leg.health.pendingFlushErrors === 0 && !leg.isActive) bio.error = ERRNO.ETIMEDOUT;
+      if (leg.health.pendingFlushErrors === 0 && !leg.isActive) bio.error = ERRNO.TIMED_OUT;
       bio.complete();
     }
     if (this.hasRequestInFlight) return;

@@ -173,14 +173,14 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
   private planCopy({ sectors }: Bio, index: number): Leg | null {
     const leg = this.mirror.legs[index];
     this.chunkSectors = sectors;
-    if (leg === undefined) this.error = ERRNO.ENODATA;
+    if (leg === undefined) this.error = ERRNO.NO_SUCH_LEG;
     if (leg === undefined || this.hasTried) return null;
     return leg.state === 'in-sync' || leg.canRead(this.firstRegion, this.lastRegion) ? leg : null;
   }
 
   /**
    * Called when the leg has completed the current chunk, or when the chunk was abandoned as
-   * overdue. An abandoned chunk ends the whole read with ETIMEDOUT, because the leg may still write
+   * overdue. An abandoned chunk ends the whole read with TIMED_OUT, because the leg may still write
    * into the buffer. The submitter then has to retry with another buffer.
    */
   dmIoDone(request: DmIoRequest): void {
@@ -191,10 +191,10 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     leg.finishIo();
     this.leg = null;
     if (request.hasAbandonedIo) {
-      // Fail an abandoned read with ETIMEDOUT instead of trying another leg. The first leg may
+      // Fail an abandoned read with TIMED_OUT instead of trying another leg. The first leg may
       // still write into the client's buffer, so the submitter has to retry with a different
       // buffer.
-      this.error = ERRNO.ETIMEDOUT;
+      this.error = ERRNO.TIMED_OUT;
       this.completeInline();
       return;
     }
@@ -229,11 +229,11 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
       // No other leg would pass, and this leg may well be the correct one. A crash can have kept a
       // conflict out of the list.
       verifier.listAsBad(verifier.firstCorruptSector);
-      this.error = ERRNO.EILSEQ;
+      this.error = ERRNO.BAD_CHECKSUM;
       this.completeInline();
       return;
     }
-    const readErrno = corruptCount > 0 ? ERRNO.EILSEQ : errno;
+    const readErrno = corruptCount > 0 ? ERRNO.BAD_CHECKSUM : errno;
     if (readErrno !== ERRNO.OK) {
       this.error = readErrno;
       this.tried[leg.slot] = 1;
@@ -274,7 +274,7 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
   /**
    * Completes the read. If the read is verified and a checksum block was assembled from
    * several smaller chunks, the method first verifies the whole buffer, and a mismatch fails the
-   * read with EILSEQ. Blocks that have failed verification on every leg are listed as bad.
+   * read with BAD_CHECKSUM. Blocks that have failed verification on every leg are listed as bad.
    */
   private verifyPartialBlocks(bio: Bio): void {
     const isNeeded = this.hasPartialBlocks && this.error === ERRNO.OK;
@@ -282,8 +282,8 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     const corruptCount =
       verifier?.verifyRead(null, bio.vecs, 0, bio.sector, bio.sectors, this) ?? 0;
     if (corruptCount === CHECKSUMS_NOT_LOADED) return;
-    if (corruptCount > 0) this.error = ERRNO.EILSEQ;
-    if (this.error === ERRNO.EILSEQ && !this.sawIoError)
+    if (corruptCount > 0) this.error = ERRNO.BAD_CHECKSUM;
+    if (this.error === ERRNO.BAD_CHECKSUM && !this.sawIoError)
       this.mirror.getReadVerifier(bio)?.listCorruptBlocksAsBad();
     // A bad block that has passed verification is no longer listed. Any other must not be returned.
     const isBad = this.mirror.badBlocks.overlaps(bio.sector, bio.sectors);

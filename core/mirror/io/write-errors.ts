@@ -9,7 +9,7 @@
 import { assert, getItem } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { isEnospcWithoutLoss } from '../../block/limits.ts';
-import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
+import { isDeclined, REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import type { DmIoRequest } from '../../dm-io/request.ts';
 import type { Leg } from '../legs/leg.ts';
 import { handleLostWrites } from '../writeback-errors.ts';
@@ -24,7 +24,7 @@ interface CompletedWrite {
 
 /**
  * Updates the leg states and bitmaps for a write with errors, and returns the result for the
- * client: 0 or an errno.
+ * client: 0 or an errno. EOPNOTSUPP below means that a leg has declined a DISCARD or WRITE_ZEROES (`isDeclined`).
  *
  * - If every leg returned EOPNOTSUPP, no data has changed, and the client receives EOPNOTSUPP.
  * - If an in-sync leg is intact, the legs with errors other than EOPNOTSUPP are marked as failed
@@ -44,7 +44,7 @@ export function handleWriteErrors(mirror: WriteContext, write: CompletedWrite): 
   let unsupportedCount = 0;
   for (let i = 0; i < request.regionCount; i += 1) {
     const failed = request.errorBits.test(i);
-    const isUnsupported = failed && getItem(request.regions, i).error === ERRNO.EOPNOTSUPP;
+    const isUnsupported = failed && isDeclined(request.op, getItem(request.regions, i).error);
     if (isUnsupported) unsupportedCount += 1;
     const isIntact = !failed || isUnsupported;
     if (isIntact && getItem(write.targetLegs, i).state === 'in-sync') hasIntactInSyncLeg = true;
@@ -67,9 +67,9 @@ function handlePartialFailure(mirror: WriteContext, write: CompletedWrite): void
   for (let i = 0; i < request.regionCount; i += 1) {
     const leg = getItem(write.targetLegs, i);
     const errno = getItem(request.regions, i).error;
-    if (!request.errorBits.test(i) || errno === ERRNO.EOPNOTSUPP) continue;
+    if (!request.errorBits.test(i) || isDeclined(request.op, errno)) continue;
     mirror.regionStates.onWriteMissed(leg, regions.first, regions.last);
-    const isTimeout = errno === ERRNO.ETIMEDOUT;
+    const isTimeout = errno === ERRNO.TIMED_OUT;
     if (leg.isActive) {
       const kind = isTimeout ? 'timeout' : 'write';
       const mayBeFlushError = (request.flags & REQ_FLAG.FUA) !== 0;
@@ -117,10 +117,10 @@ function failedOnlyForNoSpace(request: DmIoRequest, legs: readonly Leg[]): boole
   return true;
 }
 
-/** Returns true if at least one leg failed the request with EOPNOTSUPP. */
+/** Returns true if at least one leg has declined the request. */
 export function isUnsupportedByAnyLeg(request: DmIoRequest): boolean {
   for (let i = 0; i < request.regionCount; i += 1) {
-    if (request.errorBits.test(i) && getItem(request.regions, i).error === ERRNO.EOPNOTSUPP)
+    if (request.errorBits.test(i) && isDeclined(request.op, getItem(request.regions, i).error))
       return true;
   }
   return false;

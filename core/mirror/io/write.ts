@@ -23,7 +23,7 @@ import { ERRNO } from '../../base/errno.ts';
 import { MAX_REGIONS } from '../../base/error-bits.ts';
 import type { Bio } from '../../block/bio.ts';
 import type { Completion } from '../../block/loop.ts';
-import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
+import { isDeclined, REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import { RangeLockRequest, type RangeLockOwner } from '../../block/range-lock.ts';
 import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
 import type { CommitWaiter } from '../superblock/update-queue.ts';
@@ -316,9 +316,9 @@ export class MirrorWrite
     const origin = bio.bufferRef?.origin ?? null;
     if (errno === 0) return writebackErrors.consumeError(origin);
     // A failed write counts as reporting the writeback error to this connection, unless the write
-    // failed with EOPNOTSUPP. That errno only makes the client retry with a plain write of zeros,
+    // was declined. That only makes the client retry with a plain write of zeros,
     // so the client must still receive the writeback error later.
-    if (errno !== ERRNO.EOPNOTSUPP) writebackErrors.markReported(origin);
+    if (!isDeclined(bio.op, errno)) writebackErrors.markReported(origin);
     return errno;
   }
 

@@ -33,7 +33,7 @@ const MAX_CORRUPTION_EVENTS = 20;
 
 /** Returns the reason for ejecting a leg. A disk that has failed a flush must not look like a network problem. */
 function describeIoError(leg: Leg, kind: LegErrorKind, errno: number): LegReason {
-  const flushErrno = errno === ERRNO.ENOTCONN ? (leg.device?.remote?.flushErrno ?? 0) : 0;
+  const flushErrno = errno === ERRNO.DISCONNECTED ? (leg.device?.remote?.flushErrno ?? 0) : 0;
   return flushErrno === 0 ? ioErrorReason(kind, errno) : ioErrorReason('flush', flushErrno);
 }
 
@@ -133,15 +133,14 @@ export class LegErrorHandler {
    */
   handleTimeout(leg: Leg, reason: LegReason): boolean {
     if (!this.mirror.transitions.ejectLeg(leg, reason)) return false;
-    leg.health.recordError('timeout', ERRNO.ETIMEDOUT);
+    leg.health.recordError('timeout', ERRNO.TIMED_OUT);
     return true;
   }
 
   /**
-   * Counts and handles a failed read of the given sectors. EILSEQ stands for a checksum mismatch,
-   * and emits `leg-corruption`.
+   * Counts and handles a failed read of the given sectors. BAD_CHECKSUM emits `leg-corruption`.
    *
-   * - An error on an inactive leg, or a lost connection (ENOTCONN), has no further effect here
+   * - An error on an inactive leg, or a lost connection (DISCONNECTED), has no further effect here
    *   (see `rewriteAfterReAdd`).
    * - An error at a listed bad block is expected, and is not even counted.
    * - A truncated leg is ejected if the mirror can do without it, and is never rewritten.
@@ -153,16 +152,16 @@ export class LegErrorHandler {
    */
   handleReadError(leg: Leg, sector: number, sectors: number, errno: number): void {
     const { mirror } = this;
-    // Ignore ETIMEDOUT from an inactive leg, because the read was abandoned when the leg was
+    // Ignore TIMED_OUT from an inactive leg, because the read was abandoned when the leg was
     // ejected, and the timeout was counted then.
-    if (errno === ERRNO.ETIMEDOUT && !leg.isActive) return;
-    const isLocalized = errno !== ERRNO.ENOTCONN && !isTruncatedErrno(errno);
+    if (errno === ERRNO.TIMED_OUT && !leg.isActive) return;
+    const isLocalized = errno !== ERRNO.DISCONNECTED && !isTruncatedErrno(errno);
     if (isLocalized && mirror.badBlocks.overlaps(sector, sectors)) return;
     leg.health.recordError('read', errno);
     // Take no further action if the leg is inactive or disconnected. A disconnected leg has not
     // lost data, and the other legs may be just as unreachable, so `LegHeartbeat` handles that
     // case.
-    if (!leg.isActive || errno === ERRNO.ENOTCONN) return;
+    if (!leg.isActive || errno === ERRNO.DISCONNECTED) return;
     // A probe or an abandoned read can outlast a shrink of the mirror.
     if (sector + sectors > mirror.sectors) return;
     const first = mirror.sectorToRegion(sector);
@@ -174,7 +173,7 @@ export class LegErrorHandler {
     // as one error.
     const isNew =
       !leg.outOfSync.anyInRange(first, last) && !leg.unreadableRegions.anyInRange(first, last);
-    const isLeftToScrub = errno === ERRNO.EILSEQ && leg.needsScrub;
+    const isLeftToScrub = errno === ERRNO.BAD_CHECKSUM && leg.needsScrub;
     if (isNew) {
       const logFields = {
         device: mirror.name,
@@ -190,7 +189,7 @@ export class LegErrorHandler {
           : 'read error, and no other in-sync leg has the data',
       );
       if (
-        errno === ERRNO.EILSEQ &&
+        errno === ERRNO.BAD_CHECKSUM &&
         mirror.scrub.required.onCorruption(leg) <= MAX_CORRUPTION_EVENTS
       ) {
         mirror.emit({ kind: 'leg-corruption', leg: leg.name, sector, isRepairable: hasOtherCopy });
@@ -206,7 +205,7 @@ export class LegErrorHandler {
       mirror.regionStates.onLastCopyUnreadable(leg, first, last);
       return;
     }
-    if (errno === ERRNO.EILSEQ) mirror.regionStates.onCorruption(leg, first, last);
+    if (errno === ERRNO.BAD_CHECKSUM) mirror.regionStates.onCorruption(leg, first, last);
     if (isNew && !isLeftToScrub && mayBeBadSector(leg, errno)) leg.health.awaitRepair(first, errno);
     const { maxReadErrors = MAX_READ_ERRORS_PER_HOUR } = mirror.settings;
     const exceedsLimit =
@@ -284,7 +283,7 @@ export class LegErrorHandler {
     for (const leg of mirror.legs) {
       if (!leg.health.isUnreachable || !leg.isActive) continue;
       if (this.hasOtherCompleteLeg(leg))
-        mirror.transitions.ejectLeg(leg, describeIoError(leg, 'read', ERRNO.ENOTCONN));
+        mirror.transitions.ejectLeg(leg, describeIoError(leg, 'read', ERRNO.DISCONNECTED));
       else if (leg.canRead(first, last)) this.scheduleRewrite(leg, first, last);
     }
   }
@@ -320,12 +319,12 @@ export class LegErrorHandler {
 
   /**
    * Handles a truncation that was detected outside the I/O path. Marks the leg as truncated, and
-   * treats an active leg as if a read had failed with ENXIO, which ejects the leg if the mirror can
+   * treats an active leg as if a read had failed with SECTORS_MISSING, which ejects the leg if the mirror can
    * do without it.
    */
   handleTruncation(leg: Leg): void {
     this.markTruncated(leg);
-    if (leg.isActive) this.handleReadError(leg, 0, 1, ERRNO.ENXIO);
+    if (leg.isActive) this.handleReadError(leg, 0, 1, ERRNO.SECTORS_MISSING);
   }
 
   /**

@@ -130,7 +130,7 @@ export class LegHeartbeat {
         if (errno === ERRNO.OK) this.beats += 1;
         else legErrors.handleReadError(leg, 0, blockSectors, errno);
         anySucceeded ||= errno === ERRNO.OK;
-        anyDisconnected ||= errno === ERRNO.ENOTCONN;
+        anyDisconnected ||= errno === ERRNO.DISCONNECTED;
         if (anySucceeded && anyDisconnected) legErrors.handleUnreachableLegs(0, blockSectors);
       });
     }

@@ -13,7 +13,7 @@ import type { Bio } from '../../block/bio.ts';
 import type { BlockDevice } from '../../block/device.ts';
 import { isEnospcWithoutLoss } from '../../block/limits.ts';
 import type { Completion } from '../../block/loop.ts';
-import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
+import { isDeclined, REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import type { BioObserver, InFlightBio } from '../../dm-io/client.ts';
 import { LegTimeoutMonitor } from './timeout.ts';
 import { classifySyncOperation } from './sync-latency.ts';
@@ -56,8 +56,8 @@ export class LegIoAccounting implements BioObserver, Completion {
       const leg = legs[i]!;
       if (leg.device !== device) continue;
       leg.stats.record(bio.op, bio.sectors, latencyMs, bio.error);
-      if (bio.error === ERRNO.ENOTCONN) this.onDisconnected(leg);
-      else if (bio.error !== ERRNO.ETIMEDOUT) {
+      if (bio.error === ERRNO.DISCONNECTED) this.onDisconnected(leg);
+      else if (bio.error !== ERRNO.TIMED_OUT) {
         if (bio.error === 0) this.recordLatency(leg, bio, latencyMs);
         else leg.latency.onResponse(bio, latencyMs);
         if (leg.health.isUnreachable) this.onReachable(leg);
@@ -107,7 +107,7 @@ export class LegIoAccounting implements BioObserver, Completion {
   /**
    * Records two kinds of error that affect more than this bio. One shows that the leg is truncated:
    * its device has shrunk or was replaced. The other is a failed flush or FUA write, which may have
-   * dropped earlier writes. EOPNOTSUPP does not count, nor does ENOSPC from a device on which that
+   * dropped earlier writes. A declined operation does not count, nor does ENOSPC from a device on which that
    * error loses no data.
    *
    * A failed read of an ejected leg is recorded here too, because its reader may just discard the result.
@@ -121,7 +121,7 @@ export class LegIoAccounting implements BioObserver, Completion {
       this.mirror.legErrors.rewriteAfterReAdd(leg, bio.sector, bio.sectors, error);
     const isFlushOrFua = op === REQ_OP.FLUSH || (flags & REQ_FLAG.FUA) !== 0;
     if (!isFlushOrFua || request === null || !leg.isActive) return;
-    if (error === ERRNO.EOPNOTSUPP || isEnospcWithoutLoss(device.limits, error)) return;
+    if (isDeclined(op, error) || isEnospcWithoutLoss(device.limits, error)) return;
     this.mirror.pendingFlushErrors.add(request, leg, error);
   }
 
@@ -150,7 +150,7 @@ export class LegIoAccounting implements BioObserver, Completion {
     // A read that was abandoned only in order to retry it on a faster leg (a hedged read) does not
     // count as a timeout.
     const wasHedged = bio.op === REQ_OP.READ && leg.isActive;
-    const errno = bio.error === 0 && !wasHedged ? ERRNO.ETIMEDOUT : bio.error;
+    const errno = bio.error === 0 && !wasHedged ? ERRNO.TIMED_OUT : bio.error;
     leg.stats.record(bio.op, bio.sectors, latencyMs, errno);
     leg.finishIo();
   }

@@ -59,17 +59,25 @@ export const DEFAULT_LEG_TIMEOUT_MS = 30_000;
 
 /**
  * Returns true if the errno shows that the leg no longer holds the data that was written to it: the
- * device has become too small (ENXIO), or the server now offers a different export (ESTALE, see
+ * device has become too small (SECTORS_MISSING), or the server now offers a different export (REPLACED, see
  * core/remote).
  */
 export function isTruncatedErrno(errno: number): boolean {
-  return errno === ERRNO.ENXIO || errno === ERRNO.ESTALE;
+  return errno === ERRNO.SECTORS_MISSING || errno === ERRNO.REPLACED;
 }
 
-/** Returns true if the leg has answered a read with an error that rewriting the sectors may cure. */
+/**
+ * Returns true if the leg has answered a read with an error that rewriting the sectors may cure. That can be any
+ * error of the kernel, as in md's `raid1_end_read_request`.
+ */
 export function isMediaErrno(errno: number): boolean {
-  const isUnanswered = errno === ERRNO.ENOTCONN || errno === ERRNO.ETIMEDOUT;
+  const isUnanswered = errno === ERRNO.DISCONNECTED || errno === ERRNO.TIMED_OUT;
   return errno !== ERRNO.OK && !isUnanswered && !isTruncatedErrno(errno);
+}
+
+/** Like `isMediaErrno`, but false for a disconnected disk, whose errors say nothing about its sectors. */
+export function isBadSectorErrno(errno: number): boolean {
+  return isMediaErrno(errno) && errno !== ERRNO.ENODEV;
 }
 
 /** The lower bound of a latency average, which keeps 0 free to mean "not measured". */

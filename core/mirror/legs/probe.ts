@@ -56,7 +56,7 @@ export function probeOtherLegs(
   for (const other of unresponsive) {
     readProbeBlock(mirror, other, (errno) => {
       pendingProbes -= 1;
-      if (errno !== ERRNO.ETIMEDOUT && errno !== ERRNO.ENOTCONN) {
+      if (errno !== ERRNO.TIMED_OUT && errno !== ERRNO.DISCONNECTED) {
         if (errno !== ERRNO.OK)
           mirror.legErrors.handleReadError(other, 0, mirror.blockSectors, errno);
         unresponsive.delete(other);

@@ -118,7 +118,7 @@ export class SlowLegMonitor {
     this.hasReads = false;
     for (const { latency } of legs) latency.clearStalls();
     ioClient.forEachInFlight(this.inspectBio);
-    ioClient.abandonMatching(this.tryHedge, ERRNO.ETIMEDOUT);
+    ioClient.abandonMatching(this.tryHedge, ERRNO.TIMED_OUT);
     this.compareLatencies();
     this.warnings.arm();
     const hasRecentRead = legs.some(

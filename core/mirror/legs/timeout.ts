@@ -235,7 +235,7 @@ export class LegTimeoutMonitor {
 /**
  * Stops waiting for all bios in flight on an ejected leg. A remote leg's connection is aborted with
  * the message `reason`. The bios of a local leg cannot be canceled, so their requests continue with
- * ETIMEDOUT for this leg.
+ * TIMED_OUT for this leg.
  */
 function abandonLegBios(
   { ioClient, legErrors }: LegMonitorContext,
@@ -253,10 +253,10 @@ function abandonLegBios(
   ioClient.forEachInFlight((bio) => {
     if (getBioDevice(bio) === device) leg.beginIo();
   });
-  ioClient.abandon(device, ERRNO.ETIMEDOUT);
+  ioClient.abandon(device, ERRNO.TIMED_OUT);
   // Do not wait for the results of the reads, because the daemon may restart before they arrive.
   ioClient.forEachAbandoned(device, ({ op, sector, sectors }) => {
-    if (op === REQ_OP.READ) legErrors.rewriteAfterReAdd(leg, sector, sectors, ERRNO.ETIMEDOUT);
+    if (op === REQ_OP.READ) legErrors.rewriteAfterReAdd(leg, sector, sectors, ERRNO.TIMED_OUT);
   });
 }
 

@@ -158,15 +158,12 @@ export class CopySourceSelector {
     return good ?? this.mirror.chooseFallbackLeg(this.tried);
   }
 
-  /**
-   * Excludes a leg as the source of this chunk because of `errno`. EILSEQ stands for a checksum
-   * mismatch.
-   */
+  /** Excludes a leg as the source of this chunk because of `errno`. */
   exclude(leg: Leg, errno: number): void {
     this.tried[leg.slot] = 1;
-    if (errno === ERRNO.ENOTCONN) this.sawDisconnect = true;
+    if (errno === ERRNO.DISCONNECTED) this.sawDisconnect = true;
     else this.sawIoError = true;
-    if (errno === ERRNO.EILSEQ) this.sawCorruption = true;
+    if (errno === ERRNO.BAD_CHECKSUM) this.sawCorruption = true;
     else if (isMediaErrno(errno) && this.mirror.clock.nowMs() - this.plannedMs >= STALL_MS)
       this.sawSlowError = true;
   }

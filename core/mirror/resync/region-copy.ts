@@ -428,7 +428,7 @@ export class RegionCopy {
   }
 
   /**
-   * Reads the chunk, and returns 0 or an errno. A checksum mismatch is EILSEQ, so that corrupt data
+   * Reads the chunk, and returns 0 or an errno. A checksum mismatch is BAD_CHECKSUM, so that corrupt data
    * never overwrites a good copy. Returns `outdated` if the source has failed or gone out of sync
    * since the read began (invariant I7). A region that is inconsistent or has lost writes is not verified,
    * because its checksums may describe another version of the data.
@@ -454,7 +454,7 @@ export class RegionCopy {
     }
     if (corruptCount > 0) {
       checksums.recordCorruptBlocks(source);
-      return ERRNO.EILSEQ;
+      return ERRNO.BAD_CHECKSUM;
     }
     this.settlement?.addData(data, sector, sectors);
     mirror.legErrors.recoverBadBlocks(source, sector, sectors);

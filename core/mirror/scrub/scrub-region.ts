@@ -36,7 +36,7 @@ import type { Completion } from '../../block/loop.ts';
 import { RangeLockRequest, type RangeLockOwner } from '../../block/range-lock.ts';
 import { isEqual, isZero } from '../background/compare-bytes.ts';
 import type { CommitWaiter } from '../superblock/update-queue.ts';
-import { isMediaErrno, isTruncatedErrno, type Leg } from '../legs/leg.ts';
+import { isBadSectorErrno, isMediaErrno, isTruncatedErrno, type Leg } from '../legs/leg.ts';
 import { STALL_MS } from '../legs/slow-legs.ts';
 import {
   LegComparison,
@@ -471,7 +471,7 @@ export class RegionScrubber
       this.findings.addUnreadable({ sector, sectors, leg: leg.slot });
       // The mirror's error handler deals with a truncated or disconnected leg. For other errors,
       // the repair rewrites the block.
-      if (isTruncatedErrno(errno) || errno === ERRNO.ENOTCONN)
+      if (isTruncatedErrno(errno) || errno === ERRNO.DISCONNECTED)
         this.mirror.legErrors.handleReadError(leg, sector, sectors, errno);
       else leg.health.recordError('read', errno);
     }
@@ -489,7 +489,7 @@ export class RegionScrubber
       this.mismatches = [{ sector, sectors, groups: [], noCorrectCopy: true, repaired: false }];
       // Without a checksum, a listed block would stay bad even if a leg could read it again.
       if (
-        legs.every((_, i) => errors[i] === ERRNO.EIO) &&
+        legs.every((_, i) => isBadSectorErrno(getItem(errors, i))) &&
         this.arbiter?.hasChecksum(sector) === true
       )
         this.lostSectors.push(sector);
@@ -622,7 +622,7 @@ export class RegionScrubber
     const { legs, errors } = this.comparison;
     for (const { leg, sectors } of this.repairs) {
       const errno = errors[legs.indexOf(leg)];
-      if (!leg.isActive || errno === ERRNO.ENOTCONN) continue;
+      if (!leg.isActive || errno === ERRNO.DISCONNECTED) continue;
       if (errno !== ERRNO.OK) this.findings.rewrittenSectors += sectors;
       this.scrub.onRepaired(leg, errno !== ERRNO.OK);
     }

@@ -56,7 +56,11 @@ interface NoticeWaiter {
  * A leg that failed with one of these errors gets no notice, because the write would only time out
  * or fail again.
  */
-const UNREACHABLE_ERRNOS: readonly number[] = [ERRNO.ETIMEDOUT, ERRNO.ENOTCONN, ERRNO.ENXIO];
+const UNREACHABLE_ERRNOS: readonly number[] = [
+  ERRNO.TIMED_OUT,
+  ERRNO.DISCONNECTED,
+  ERRNO.SECTORS_MISSING,
+];
 
 /**
  * Writes failure notices to one leg at a time, with one attempt per failure. `locations` is keyed

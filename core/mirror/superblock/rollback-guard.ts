@@ -121,7 +121,7 @@ export class RollbackGuardStore implements SuperblockStore {
     const written = this.latest;
     const timer = this.mirror.clock.after(FILE_TIMEOUT_MS, () => {
       this.isFileStalled = true;
-      file.reportWriteResult(ERRNO.ETIMEDOUT);
+      file.reportWriteResult(ERRNO.TIMED_OUT);
       done();
     });
     file.write(written, () => {

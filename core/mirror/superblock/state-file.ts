@@ -155,7 +155,7 @@ export class MirrorStateFile {
 
   /**
    * Updates `stateFileError`, and logs a message if the result differs from the previous one. rollback-guard.ts
-   * also calls this, with ETIMEDOUT, when a write times out, and then waits for that write before it starts another.
+   * also calls this, with TIMED_OUT, when a write times out, and then waits for that write before it starts another.
    */
   reportWriteResult(errno: number): void {
     const path = this.device.name;

@@ -75,7 +75,7 @@ export class ZeroWriter {
     const end = firstSector + sectors;
     let mustWrite = leg.attachedDevice.limits.maxWriteZeroesSectors === 0;
     for (let sector = firstSector; sector < end;) {
-      if (!leg.isActive || leg.reAddCount !== reAddCount) return ERRNO.ENXIO;
+      if (!leg.isActive || leg.reAddCount !== reAddCount) return ERRNO.SECTORS_MISSING;
       const length = Math.min(end - sector, mustWrite ? BUFFER_SECTORS : sectors);
       const errno = yield* this.submit(leg, { firstSector: sector, sectors: length }, mustWrite);
       if (errno === ERRNO.EOPNOTSUPP && !mustWrite) mustWrite = true;

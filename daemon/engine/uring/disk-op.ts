@@ -5,16 +5,20 @@
  *
  * io_uring normally makes a first attempt at an operation inside io_uring_enter(2), where a
  * filesystem can still block, for example to read an extent block. IOSQE_ASYNC skips that attempt.
- * It is set on every operation, except O_DIRECT transfers on a block device.
+ * It is set on every operation, except the first attempt at an O_DIRECT transfer on a block device.
  */
 
 import { assert } from '../../../core/base/assert.ts';
 import { ERRNO, toSyncError } from '../../../core/base/errno.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import type { Bio } from '../../../core/block/bio.ts';
-import { hasData, REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
+import { hasData, REQ_OP } from '../../../core/block/op.ts';
 import type { CallLimit, LimitedCall } from '../../host/files/call-limit.ts';
+import { Interruptions } from '../../host/files/interruptions.ts';
 import { copyBounceBuffer } from '../../host/files/transfer.ts';
+import { bypassesCache, mayRepeatThroughCache } from '../../host/files/uncached-read.ts';
+import { ZERO_CONTINUE, ZeroPlan } from '../../host/files/zero-plan.ts';
+import type { Zeroing } from '../../host/files/zeroing.ts';
 import { IORING_OP, RWF_DSYNC } from '../../host/data-path/abi.ts';
 import { IOVEC_BYTES, type MappedBytes, type RingMemory } from '../../host/data-path/memory.ts';
 import type { PoolCall, SendPoolCall } from './pool-call.ts';
@@ -24,9 +28,6 @@ import type { QueueLimits } from '../../../core/block/limits.ts';
 
 /** The maximum number of memory segments in a bio. Each DiskOp reserves this many iovecs. */
 export const MAX_SEGMENTS = 64;
-const FALLOC_FL_KEEP_SIZE = 1;
-const FALLOC_FL_PUNCH_HOLE = 2;
-const FALLOC_FL_ZERO_RANGE = 16;
 
 interface Engine {
   readonly ring: IoUring;
@@ -44,15 +45,10 @@ interface Device {
   readonly serializedFile: SerializedFile | null;
   readonly storageLimit: CallLimit;
   readonly limits: QueueLimits;
+  readonly zeroing: Zeroing;
   readonly syncError: { set(errno: number): void };
   usesDsync(bio: Bio): boolean;
-  bypassesCache(bio: Bio): boolean;
   onTransferred(bio: Bio, errno: number): void;
-}
-
-function getFallocateMode(bio: Bio): number {
-  const keepAllocated = bio.op === REQ_OP.WRITE_ZEROES && (bio.flags & REQ_FLAG.NOUNMAP) !== 0;
-  return FALLOC_FL_KEEP_SIZE | (keepAllocated ? FALLOC_FL_ZERO_RANGE : FALLOC_FL_PUNCH_HOLE);
 }
 
 /**
@@ -68,6 +64,8 @@ export class DiskOp extends RingOp implements LimitedCall, SerializedOp {
   private device: Device | null = null;
   private bio: Bio | null = null;
   private doneBytes = 0;
+  private readonly interruptions = new Interruptions();
+  private readonly zeroPlan = new ZeroPlan();
   /** True while a failed O_DIRECT FUA write is being repeated without RWF_DSYNC. See `onError`. */
   private isRetryWithoutDsync = false;
   /** The error of the RWF_DSYNC write that is being repeated. */
@@ -106,7 +104,8 @@ export class DiskOp extends RingOp implements LimitedCall, SerializedOp {
     this.bio = bio;
     this.doneBytes = doneBytes;
     this.isRetryWithoutDsync = false;
-    this.isUncached = device.bypassesCache(bio);
+    this.isUncached = bypassesCache(bio, device.uncachedFd);
+    this.interruptions.reset();
     device.storageLimit.acquire(this);
   }
 
@@ -120,7 +119,11 @@ export class DiskOp extends RingOp implements LimitedCall, SerializedOp {
     this.isBounced = device.direct && hasData(bio.op) && !this.isAligned(bio);
     if (this.isBounced) this.fillBounce(bio);
     this.route = 'ring';
-    if (device.serializedFile !== null && bio.op !== REQ_OP.READ)
+    const step = hasData(bio.op)
+      ? ZERO_CONTINUE
+      : this.zeroPlan.begin(bio, device.zeroing.unsupportedModes);
+    if (step !== ZERO_CONTINUE) this.finish(step);
+    else if (device.serializedFile !== null && bio.op !== REQ_OP.READ)
       this.engine.writeTurns.submit(this);
     else this.issue();
   }
@@ -164,12 +167,12 @@ export class DiskOp extends RingOp implements LimitedCall, SerializedOp {
     }
     if (bio.op === REQ_OP.READ || bio.op === REQ_OP.WRITE) {
       this.issueData(bio, fd, offset);
-      if (!this.device!.isRawDisk) this.engine.ring.setAsync();
+      if (!this.device!.isRawDisk || this.interruptions.count > 0) this.engine.ring.setAsync();
       return;
     }
     assert(bio.op !== REQ_OP.FLUSH, 'a flush is shared, and has no operation of its own');
     // IORING_OP_FALLOCATE takes the length in the SQE's `addr` field and the mode in `len`.
-    const mode = getFallocateMode(bio);
+    const { mode } = this.zeroPlan;
     const bytes = bio.sectors * SECTOR_SIZE;
     this.engine.ring.prepare(this, IORING_OP.FALLOCATE, fd, bytes, mode, offset, 0);
     this.engine.ring.setAsync();
@@ -214,7 +217,7 @@ export class DiskOp extends RingOp implements LimitedCall, SerializedOp {
     const { storageId } = this.file;
     const bytes = bio.sectors * SECTOR_SIZE - this.doneBytes;
     if (bio.op !== REQ_OP.WRITE)
-      return { name: 'fallocate', storageId, fd, offset, flags: getFallocateMode(bio), bytes };
+      return { name: 'fallocate', storageId, fd, offset, flags: this.zeroPlan.mode, bytes };
     const count = this.fillTransferIovecs(bio, bytes);
     const flags = this.getWriteFlags(bio);
     return { name: 'pwritev2', storageId, fd, offset, flags, iovecAddress, count };
@@ -248,33 +251,40 @@ export class DiskOp extends RingOp implements LimitedCall, SerializedOp {
   }
 
   /**
-   * Handles the kernel's result: retries after EINTR or EAGAIN, passes other errors to `onError`,
-   * continues a short transfer, or finishes the bio. Data that was read into the bounce buffer is
-   * copied into the bio before the bio finishes. The bio fails with ENXIO if the transfer hits the
+   * Handles the kernel's result: retries after an interruption, follows the plan of a zeroing, passes errors
+   * to `onError`, continues a short transfer, or finishes the bio. Data that was read into the bounce buffer is
+   * copied into the bio before the bio finishes. The bio fails with SECTORS_MISSING if the transfer hits the
    * end of the file, and with a sync error if a write succeeded only when `onError` repeated it without
    * RWF_DSYNC.
    */
   onComplete(result: number): void {
     const bio = this.bio!;
-    if (result === -ERRNO.EINTR || result === -ERRNO.EAGAIN) {
+    if (result < 0 && this.interruptions.mayRetry(-result)) {
       this.issue();
+      return;
+    }
+    if (!hasData(bio.op)) {
+      const step = this.zeroPlan.next(
+        result < 0 ? -result : ERRNO.OK,
+        this.device!.zeroing.unsupportedModes,
+      );
+      if (step === ZERO_CONTINUE) this.issue();
+      else this.finish(step);
       return;
     }
     if (result < 0) {
       this.onError(-result);
       return;
     }
-    if (bio.op === REQ_OP.READ || bio.op === REQ_OP.WRITE) {
-      this.doneBytes += result;
-      if (this.doneBytes < bio.sectors * SECTOR_SIZE) {
-        // Fail the bio if the operation transferred zero bytes, because that means end of file: the
-        // file has been truncated.
-        if (result === 0) this.finish(ERRNO.ENXIO);
-        else this.issue();
-        return;
-      }
-      if (this.isBounced && bio.op === REQ_OP.READ) copyBounceBuffer(bio, this.bounce!.bytes);
+    this.doneBytes += result;
+    if (this.doneBytes < bio.sectors * SECTOR_SIZE) {
+      // Fail the bio if the operation transferred zero bytes, because that means end of file: the
+      // file has been truncated.
+      if (result === 0) this.finish(ERRNO.SECTORS_MISSING);
+      else this.issue();
+      return;
     }
+    if (this.isBounced && bio.op === REQ_OP.READ) copyBounceBuffer(bio, this.bounce!.bytes);
     if (this.isRetryWithoutDsync) {
       this.device!.syncError.set(this.dsyncErrno);
       this.finish(toSyncError(this.dsyncErrno));
@@ -288,13 +298,10 @@ export class DiskOp extends RingOp implements LimitedCall, SerializedOp {
    * does not show whether the write or the sync failed, so the write is repeated without RWF_DSYNC.
    * If the repeat succeeds, the sync was at fault. `onComplete` then fails the bio and
    * sets the device's `syncError`, which makes later flushes fail too.
-   *
-   * A read past the cache is repeated through the cache, unless the disk has failed it with EIO. The
-   * usual cause is a range that is not aligned as O_DIRECT requires.
    */
   private onError(errno: number): void {
     const bio = this.bio!;
-    if (this.isUncached && errno !== ERRNO.EIO) {
+    if (this.isUncached && mayRepeatThroughCache(errno)) {
       this.isUncached = false;
       this.issue();
       return;

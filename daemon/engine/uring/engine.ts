@@ -29,6 +29,7 @@ import { needsSync, SyncErrorLatch } from '../../../core/block/sync-error-latch.
 import { createHoleMap, type HoleMap } from '../../host/os/hole-map.ts';
 import {
   EXT4_SUPER_MAGIC,
+  isInMemoryFilesystem,
   isRemoteFilesystem,
   XFS_SUPER_MAGIC,
   type Storage,
@@ -45,14 +46,10 @@ import { IOVEC_BYTES, type RingMemory } from '../../host/data-path/memory.ts';
 import type { IoUring } from './ring.ts';
 import { refineDiskErrno } from '../../host/files/block-device-info.ts';
 import { checkMetadataWrite } from '../../host/files/truncation.ts';
-import {
-  mayUnmap,
-  VerifiedDiscards,
-  type DiscardingDisk,
-} from '../../host/files/verified-discard.ts';
+import { bypassesCache } from '../../host/files/uncached-read.ts';
+import { Zeroing } from '../../host/files/zeroing.ts';
 import { DiskWriteCounter } from '../../host/files/disk-write-counter.ts';
 import { SyncBatcher } from './sync-batcher.ts';
-import { setDirect } from '../../host/data-path/syscall.ts';
 import { WritebackRange, WritebackOp } from './writeback.ts';
 
 const MAX_INLINE_BYTES = 1024 * 1024;
@@ -154,15 +151,15 @@ export interface UringDeviceOptions {
   readonly fd: number;
   /**
    * Additional open file descriptions of the same file, which allow concurrent syncs
-   * (sync-batcher.ts). The device may set O_DIRECT on the first, which does not affect a sync.
+   * (sync-batcher.ts).
    */
   readonly syncFds?: readonly number[];
   readonly sectors: number;
   readonly limits: QueueLimits;
   /** True if the file was opened with O_DIRECT, for which io_uring submits I/O asynchronously. */
   readonly direct: boolean;
-  /** True for a disk that needs daemon/host/files/verified-discard.ts. */
-  readonly verifiesDiscards?: boolean;
+  /** A description with O_DIRECT for the background reads of a cached file, or -1. */
+  readonly uncachedFd?: number;
   readonly storage: Storage;
 }
 
@@ -189,7 +186,6 @@ export class UringDevice implements BlockDevice {
   private folioSplitter: FolioSplitter | null;
   /** Null with O_DIRECT. */
   private readonly pageCache: PageCache | null;
-  /** A description with O_DIRECT for the background reads of a cached file, or -1. */
   readonly uncachedFd: number;
   private readonly deferredBios = new Queue<Bio>(64);
   /** True for a network or FUSE filesystem, where even fstat(2) waits for a server. */
@@ -208,7 +204,7 @@ export class UringDevice implements BlockDevice {
   private readonly writebackRange = new WritebackRange();
   private readonly holeMap: HoleMap;
   private readonly diskWrites: DiskWriteCounter;
-  private readonly verifiedDiscards: VerifiedDiscards | null;
+  readonly zeroing: Zeroing;
   private pending = 0;
 
   constructor(engine: UringEngine, options: UringDeviceOptions) {
@@ -227,24 +223,21 @@ export class UringDevice implements BlockDevice {
     this.storage = options.storage;
     this.serializedFile = isSerialized ? new SerializedFile(this.fd, id) : null;
     this.storageLimit = engine.storageLimits.get(id);
-    this.supportsWriteback = !this.direct && !IN_MEMORY_FS_MAGICS.has(fsMagic);
+    this.supportsWriteback = !this.direct && !isInMemoryFilesystem(fsMagic);
     this.pageCache = this.direct ? null : new PageCache(options.fd, fsMagic);
     this.folioSplitter = this.pageCache?.createSplitter(options.sectors * SECTOR_SIZE) ?? null;
-    const { syncFds = [] } = options;
-    const [spareFd = -1] = syncFds;
-    const hasDiskCache = this.supportsWriteback && !this.isRemoteFs;
-    this.uncachedFd = hasDiskCache && setDirect(spareFd) ? spareFd : -1;
+    const { syncFds = [], uncachedFd = -1 } = options;
+    this.uncachedFd = uncachedFd;
     this.sync = new SyncBatcher(this, [options.fd, ...syncFds]);
     this.holeMap = createHoleMap(options.fd, options.storage);
     this.diskWrites = new DiskWriteCounter(options.fd);
-    this.verifiedDiscards =
-      options.verifiesDiscards === true ? this.createVerifiedDiscards() : null;
+    this.zeroing = this.createZeroing();
   }
 
   /* eslint-disable no-restricted-syntax -- runs once, apart from the message for each BLKDISCARD */
-  private createVerifiedDiscards(): VerifiedDiscards {
+  private createZeroing(): Zeroing {
     const { engine, fd, storage } = this;
-    const disk: DiscardingDisk = {
+    return new Zeroing(this.limits, {
       discard: (sector, sectors, done) => {
         assert(engine.sendPoolCall !== null, 'the thread has no access to the thread pool');
         const [offset, bytes] = [sector * SECTOR_SIZE, sectors * SECTOR_SIZE];
@@ -253,13 +246,14 @@ export class UringDevice implements BlockDevice {
       },
       submit: (bio) => this.submit(bio),
       onZeroed: (bio, errno) => this.onTransferred(bio, errno),
-      onDiscardsEnded: () => {
-        this.limits = { ...this.limits, maxDiscardSectors: 0, discardZeroes: false };
-      },
-    };
-    return new VerifiedDiscards(disk, this.limits.maxDiscardSectors > 0);
+      onDiscardsEnded: () => this.updateLimits(),
+    });
   }
   /* eslint-enable no-restricted-syntax -- the rest is the normal path */
+
+  private updateLimits(): void {
+    this.limits = this.zeroing.narrow(this.limits);
+  }
 
   extendTo(sectors: number): void {
     if (sectors <= this.sectors) return;
@@ -277,7 +271,7 @@ export class UringDevice implements BlockDevice {
    *
    * - The bio is invalid for this device.
    * - A sync error is latched, and the bio is a FLUSH or has FUA or CLEAR_ERROR.
-   * - The bio would write a mirror's metadata beyond the end of a truncated local file (ENXIO).
+   * - The bio would write a mirror's metadata beyond the end of a truncated local file (SECTORS_MISSING).
    */
   submit(bio: Bio): void {
     this.pending += 1;
@@ -286,19 +280,18 @@ export class UringDevice implements BlockDevice {
     const isEmpty = bio.sectors === 0 && bio.op !== REQ_OP.FLUSH;
     if (!this.syncError.admit(bio) || error !== 0 || isEmpty) this.endBio(bio, error);
     else if (bio.op === REQ_OP.FLUSH) this.sync.enqueue(bio);
-    else if (this.verifiedDiscards !== null && mayUnmap(bio)) this.verifiedDiscards.submit(bio);
-    else this.transfer(bio);
+    else if (!this.zeroing.tryDiscard(bio)) this.transfer(bio);
   }
 
   /**
    * Returns a counter that increases while the underlying disk completes writes, so that a caller
    * can tell a slow flush from a hung one. Returns 0 with O_DIRECT, which has no cache to write
-   * back, and on a remote filesystem, whose server's progress is unknown. A disk with verified
-   * discards counts their reads and writes instead, because those bios can queue for a long time.
+   * back, and on a remote filesystem, whose server's progress is unknown. The reads and writes of verified
+   * discards count in any case, because those bios can queue for a long time.
    */
   progress(): number {
-    if (this.verifiedDiscards !== null) return this.verifiedDiscards.completedTransfers;
-    return this.direct || this.isRemoteFs ? 0 : this.diskWrites.count();
+    const writes = this.direct || this.isRemoteFs ? 0 : this.diskWrites.count();
+    return writes + (this.zeroing.verifiedDiscards?.completedTransfers ?? 0);
   }
 
   getAllocation(sector: number, sectors: number, run: Extent): void {
@@ -319,14 +312,9 @@ export class UringDevice implements BlockDevice {
     return this.direct && bio.op === REQ_OP.WRITE && (bio.flags & REQ_FLAG.FUA) !== 0;
   }
 
-  bypassesCache(bio: Bio): boolean {
-    return (
-      bio.op === REQ_OP.READ && (bio.flags & REQ_FLAG.BACKGROUND) !== 0 && this.uncachedFd >= 0
-    );
-  }
-
   onTransferred(bio: Bio, errno: number): void {
     this.holeMap.endOp(bio.op);
+    if (errno === ERRNO.EOPNOTSUPP) this.updateLimits();
     if (errno === ERRNO.OK && needsSync(bio) && !this.usesDsync(bio)) this.sync.enqueue(bio);
     else if (errno !== ERRNO.OK || !this.tryStartWriteback(bio))
       this.endBio(bio, refineDiskErrno(this.storage, errno));
@@ -402,7 +390,7 @@ export class UringDevice implements BlockDevice {
 
   private canReadInline(bio: Bio): boolean {
     const isSmall = bio.vecCount === 1 && bio.sectors * SECTOR_SIZE <= MAX_INLINE_BYTES;
-    const isCachedRead = bio.op === REQ_OP.READ && !this.bypassesCache(bio);
+    const isCachedRead = bio.op === REQ_OP.READ && !bypassesCache(bio, this.uncachedFd);
     return isCachedRead && isSmall && this.pageCache?.isReadable === true;
   }
 
@@ -417,6 +405,3 @@ export class UringDevice implements BlockDevice {
     else this.engine.acquireOp().start(this, bio, doneBytes);
   }
 }
-
-/** The statfs(2) magic numbers of tmpfs and ramfs. */
-const IN_MEMORY_FS_MAGICS = new Set([0x01021994, 0x858458f6]);

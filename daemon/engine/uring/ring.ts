@@ -182,6 +182,14 @@ export class IoUring {
   }
 
   /**
+   * Submits the queued SQEs until `count` entries are free. One attempt may not be enough, because
+   * `io_submit_sqes` returns EAGAIN or a short count if it cannot allocate a request.
+   */
+  private makeSpace(count: number): void {
+    while (this.unsubmitted + count > this.sqEntries) this.enter(0);
+  }
+
+  /**
    * Queues one SQE for the next `enter`. If the queue is full, the earlier entries are submitted
    * first.
    */
@@ -195,7 +203,7 @@ export class IoUring {
     opFlags: number,
   ): void {
     assert(!op.inFlight && op.index >= 0, 'a ring operation is in flight or not registered');
-    if ((this.tail - this.words[this.sqHeadIndex]!) >>> 0 >= this.sqEntries) this.enter(0);
+    this.makeSpace(1);
     op.inFlight = true;
     op.generation = (op.generation + 1) >>> 0;
     this.opsInFlight += 1;
@@ -240,7 +248,7 @@ export class IoUring {
     opFlags: number,
   ): void {
     // Make space for both SQEs, because an IOSQE_IO_LINK chain cannot span two submissions.
-    if (this.unsubmitted + 2 > this.sqEntries) this.enter(0);
+    this.makeSpace(2);
     this.prepare(op, opcode, fd, 0, length, 0, opFlags);
     const base = ((this.tail - 1) & this.sqMask) * SQE.WORDS;
     this.sqes[base + SQE.addressLow] = op.addressLow;

@@ -202,12 +202,13 @@ class FsyncOp extends RingOp {
   }
 
   /**
-   * Handles the result of the sync, which is repeated after EINTR or EAGAIN. The result of a sync
+   * Handles the result of the sync, which is repeated only after EINTR, as libuv does. Any other error
+   * may be that of a writeback, which `errseq_check_and_advance` reports only once. The result of a sync
    * that only consumes an error is ignored. Any other sync completes its bios and schedules the
    * next sync. A failure also latches the error.
    */
   onComplete(result: number): void {
-    if (result === -ERRNO.EINTR || result === -ERRNO.EAGAIN) {
+    if (result === -ERRNO.EINTR) {
       this.issue();
       return;
     }

@@ -262,19 +262,10 @@ export function setBlocking(fd: number): void {
   rawFcntl(fd, F_SETFL, flags & ~O_NONBLOCK);
 }
 
-/** Sets O_DIRECT. Returns false if the filesystem does not support it. */
-export function setDirect(fd: number): boolean {
-  return addStatusFlag(fd, constants.O_DIRECT);
-}
-
 /** Sets O_NOATIME. Returns false if the process neither owns the file nor has CAP_FOWNER. */
 export function setNoatime(fd: number): boolean {
-  return addStatusFlag(fd, constants.O_NOATIME);
-}
-
-function addStatusFlag(fd: number, flag: number): boolean {
   const flags = rawFcntl(fd, F_GETFL, 0) as number;
-  return flags >= 0 && rawFcntl(fd, F_SETFL, flags | flag) === 0;
+  return flags >= 0 && rawFcntl(fd, F_SETFL, flags | constants.O_NOATIME) === 0;
 }
 
 /**

@@ -7,7 +7,7 @@ import { ignore } from '../../../core/base/expected-errors.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { Storage } from '../os/filesystem.ts';
-import { tryReadFile } from '../os/try-read.ts';
+import { tryReadDir, tryReadFile } from '../os/try-read.ts';
 
 /** The properties of a block device. `logicalBlockSize` is in bytes. */
 export interface BlockDeviceInfo {
@@ -18,6 +18,10 @@ export interface BlockDeviceInfo {
   readonly hasDiscard: boolean;
   /** True if the device has a command that zeroes a range. On a disk, punching a hole sends that command. */
   readonly hasWriteZeroes: boolean;
+  /** True if the kernel says that the zeroing command allocates the range. */
+  readonly zeroingAllocates: boolean;
+  /** True for a host-managed zoned device, which accepts only sequential writes. */
+  readonly isZoned: boolean;
 }
 
 /**
@@ -43,7 +47,27 @@ export async function readBlockDeviceInfo(rdev: bigint): Promise<BlockDeviceInfo
     readOnly: readOnly !== 0,
     hasDiscard: discardBytes > 0,
     hasWriteZeroes: zeroBytes > 0,
+    zeroingAllocates: zeroesWithoutUnmap(directory),
+    isZoned: readQueueSetting(directory, 'zoned') === 'host-managed',
   };
+}
+
+/**
+ * Returns true if the device is, or is stacked on, a SCSI disk that gets WRITE SAME without the unmap bit.
+ * `sd_config_write_same` sets that bit only for a disk that reports LBPRZ, which QEMU's disks do not.
+ */
+function zeroesWithoutUnmap(directory: string): boolean {
+  const disk = tryReadFile(`${directory}/partition`) === undefined ? directory : `${directory}/..`;
+  const list = (name: string): string[] =>
+    tryReadDir(`${disk}/${name}`).map((entry) => `${disk}/${name}/${entry}`);
+  return (
+    list('device/scsi_disk').some((scsi) => tryReadFile(`${scsi}/zeroing_mode`) === 'writesame') ||
+    list('slaves').some(zeroesWithoutUnmap)
+  );
+}
+
+function readQueueSetting(directory: string, name: string): string | undefined {
+  return tryReadFile(`${directory}/queue/${name}`) ?? tryReadFile(`${directory}/../queue/${name}`);
 }
 
 /**
@@ -51,11 +75,7 @@ export async function readBlockDeviceInfo(rdev: bigint): Promise<BlockDeviceInfo
  * partitions. Omits the disks that have been disconnected.
  */
 export function readQueueSettings(disks: readonly string[], name: string): readonly number[] {
-  return disks
-    .flatMap(
-      (dir) => tryReadFile(`${dir}/queue/${name}`) ?? tryReadFile(`${dir}/../queue/${name}`) ?? [],
-    )
-    .map(Number);
+  return disks.flatMap((directory) => readQueueSetting(directory, name) ?? []).map(Number);
 }
 
 async function readNumber(path: string): Promise<number> {
@@ -91,6 +111,6 @@ export function isDiskGone(storage: Storage): boolean {
 
 /** Returns ENODEV if `errno` stems from the disconnection of the disk, and otherwise `errno`. */
 export function refineDiskErrno(storage: Storage, errno: number): number {
-  const isAtEnd = errno === ERRNO.ENXIO || errno === ERRNO.ENOSPC;
+  const isAtEnd = errno === ERRNO.SECTORS_MISSING || errno === ERRNO.ENOSPC;
   return isAtEnd && isDiskGone(storage) ? ERRNO.ENODEV : errno;
 }

@@ -40,9 +40,10 @@ import { POOL_LIMITS, type CallLimit, type LimitedCall } from './call-limit.ts';
 import { isRemoteFilesystem, type Storage } from '../os/filesystem.ts';
 import type { SystemCalls } from '../os/syscalls.ts';
 import { Transfer } from './transfer.ts';
-import { mayUnmap, VerifiedDiscards } from './verified-discard.ts';
+import { Interruptions } from './interruptions.ts';
+import { bypassesCache, mayRepeatThroughCache } from './uncached-read.ts';
 import { ZERO_CONTINUE, ZeroPlan } from './zero-plan.ts';
-import type { UnsupportedFallocModes } from './zero-plan.ts';
+import { Zeroing } from './zeroing.ts';
 
 /** Limits a transfer to 1 MiB, so that a large request is spread over several threads. */
 const MAX_SECTORS_PER_BIO = 2048;
@@ -70,16 +71,6 @@ export interface CallTimeouts {
 
 const NO_TIMEOUTS: CallTimeouts = { runOnOpenLeg: (_, call) => call() };
 
-/**
- * How a file or disk zeroes a range without a transfer of zeros:
- *
- * - `unmap`: with fallocate(2), which can also free the space. Files and NVMe SSDs do this.
- * - `in-place`: with fallocate(2), but the disk cannot discard.
- * - `verified-discard`: as described in verified-discard.ts. SATA SSDs do this.
- * - `none`: not at all, like a SATA hard disk.
- */
-export type Zeroing = 'unmap' | 'in-place' | 'verified-discard' | 'none';
-
 export interface OpenedFile {
   readonly name: string;
   readonly loop: Loop;
@@ -95,6 +86,8 @@ export interface OpenedFile {
    * range of the file.
    */
   readonly metaFd: number;
+  /** `flushFd` if that has O_DIRECT for background reads (uncached-read.ts), and otherwise -1. */
+  readonly uncachedFd: number;
   /** True if `fd` has O_DIRECT (`cache=none`). */
   readonly direct: boolean;
   /** Reads cached data without the thread pool. Null with O_DIRECT. */
@@ -103,14 +96,18 @@ export interface OpenedFile {
   readonly identity: string;
   readonly readOnly: boolean;
   readonly isBlockDevice: boolean;
-  readonly zeroing: Zeroing;
+  readonly canDiscard: boolean;
+  /**
+   * WRITE_ZEROES is `slow` if it needs a verified discard or a transfer of zeros by the kernel. With `none`,
+   * the sender has to write the zeros.
+   */
+  readonly zeroes: 'fast' | 'slow' | 'none';
   readonly storage: Storage;
   /** False if the file has no directory entry, as a file opened through /proc/self/fd may not. */
   readonly isLinked: boolean;
   readonly logicalBlockSize: number;
-  readonly unsupportedModes: UnsupportedFallocModes;
   readonly syscalls: SystemCalls;
-  /** Replaces the three descriptors if `OpenFileOptions.defersWrites` has made them read-only. */
+  /** Replaces the descriptors if `OpenFileOptions.defersWrites` has made them read-only. */
   allowWrites(): Promise<void>;
   /** Enlarges a regular file without syncing it. `undo` restores the original size. */
   extend(sizeBytes: number): Promise<void>;
@@ -185,7 +182,7 @@ export class FileDevice implements BlockDevice {
   private readonly isLocalFile: boolean;
   /** True if the file is local and had a directory entry when it was opened. */
   private readonly wasLinked: boolean;
-  private readonly verifiedDiscards: VerifiedDiscards | null;
+  readonly zeroing: Zeroing;
 
   constructor(file: OpenedFile) {
     this.name = file.name;
@@ -193,8 +190,8 @@ export class FileDevice implements BlockDevice {
     this.loop = file.loop;
     this.identity = file.identity;
     this.file = file;
-    this.verifiedDiscards = this.verifiesDiscards ? this.createVerifiedDiscards() : null;
-    this.currentLimits = computeQueueLimits(file, this.verifiedDiscards);
+    this.currentLimits = computeQueueLimits(file);
+    this.zeroing = this.createZeroing();
     this.storage = file.storage;
     this.storageLimit = POOL_LIMITS.get(file.storage.id);
     this.isRemoteFs = isRemoteFilesystem(file.storage.fsMagic);
@@ -210,9 +207,9 @@ export class FileDevice implements BlockDevice {
     };
   }
 
-  private createVerifiedDiscards(): VerifiedDiscards {
+  private createZeroing(): Zeroing {
     const { file } = this;
-    return new VerifiedDiscards({
+    return new Zeroing(this.currentLimits, {
       discard: (sector, sectors, done) =>
         void this.storageLimit
           .run(() =>
@@ -226,7 +223,7 @@ export class FileDevice implements BlockDevice {
   }
 
   private updateLimits(): void {
-    this.currentLimits = computeQueueLimits(this.file, this.verifiedDiscards);
+    this.currentLimits = this.zeroing.narrow(this.currentLimits);
   }
 
   /** Returns the size as of opening, or as of the last `refreshSize` or `extend`. */
@@ -383,8 +380,8 @@ export class FileDevice implements BlockDevice {
     return this.file.direct;
   }
 
-  get verifiesDiscards(): boolean {
-    return this.file.zeroing === 'verified-discard';
+  get uncachedFd(): number {
+    return this.file.uncachedFd;
   }
 
   get inFlight(): number {
@@ -394,12 +391,12 @@ export class FileDevice implements BlockDevice {
   /**
    * Returns a counter that increases while the underlying disk completes writes, so that a caller
    * can tell a slow flush from a hung one. Returns 0 with O_DIRECT, which has no cache to write
-   * back, and on a remote filesystem, whose server's progress is unknown. A disk with verified
-   * discards counts their reads and writes instead, because those bios can queue for a long time.
+   * back, and on a remote filesystem, whose server's progress is unknown. The reads and writes of verified
+   * discards count in any case, because those bios can queue for a long time.
    */
   progress(): number {
-    if (this.verifiedDiscards !== null) return this.verifiedDiscards.completedTransfers;
-    return this.isClosed || this.isDirect || this.isRemoteFs ? 0 : this.diskWrites.count();
+    const writes = this.isClosed || this.isDirect || this.isRemoteFs ? 0 : this.diskWrites.count();
+    return writes + (this.zeroing.verifiedDiscards?.completedTransfers ?? 0);
   }
 
   /**
@@ -408,7 +405,7 @@ export class FileDevice implements BlockDevice {
    *
    * - The bio is invalid for this device.
    * - A sync error is latched, and the bio is a FLUSH or has FUA or CLEAR_ERROR (EIO).
-   * - The bio would write metadata beyond the end of a truncated local file (ENXIO).
+   * - The bio would write metadata beyond the end of a truncated local file (SECTORS_MISSING).
    */
   submit(bio: Bio): void {
     assert(!this.isClosed, 'a bio for a closed file');
@@ -422,10 +419,14 @@ export class FileDevice implements BlockDevice {
     const isEmpty = bio.sectors === 0 && bio.op !== REQ_OP.FLUSH;
     if (!this.syncError.admit(bio) || error !== 0 || isEmpty) this.endBio(bio, error);
     else if (bio.op === REQ_OP.FLUSH) this.queueSync(bio);
-    else if (this.verifiedDiscards !== null && mayUnmap(bio)) this.verifiedDiscards.submit(bio);
     else if (this.isMetaBusy && this.isBufferedMetaWrite(bio)) this.metaWaiting.push(bio);
-    else if (this.file.inlineReader?.tryRead(bio) === true) this.endBio(bio, ERRNO.OK);
-    else this.transfer(bio);
+    else if (this.tryReadInline(bio)) this.endBio(bio, ERRNO.OK);
+    else if (!this.zeroing.tryDiscard(bio)) this.transfer(bio);
+  }
+
+  private tryReadInline(bio: Bio): boolean {
+    const { inlineReader, uncachedFd } = this.file;
+    return inlineReader !== null && !bypassesCache(bio, uncachedFd) && inlineReader.tryRead(bio);
   }
 
   getAllocation(sector: number, sectors: number, run: Extent): void {
@@ -451,7 +452,7 @@ export class FileDevice implements BlockDevice {
 
   private closeWhenIdle(close: () => Promise<void>): Promise<void> {
     assert(!this.isClosed, 'a file closed twice');
-    const ownBios = this.verifiedDiscards?.transfersInFlight ?? 0;
+    const ownBios = this.zeroing.verifiedDiscards?.transfersInFlight ?? 0;
     assert(this.inFlightCount - ownBios <= this.calls.size, 'a file closed with I/O in flight');
     this.isClosed = true;
     const closed = Promise.allSettled(this.calls).then(close);
@@ -496,11 +497,12 @@ export class FileDevice implements BlockDevice {
   }
 
   /**
-   * Completes a metadata write, which needs no further sync, and starts the next one. EIO is
-   * latched as a sync error, because it may be the writeback error of other data that is now lost.
+   * Completes a metadata write, which needs no further sync, and starts the next one. An error is
+   * latched as a sync error, because it may be the writeback error of other data that is now lost
+   * (`generic_write_sync`). ENOSPC is left to the next sync, which reports it if it was such an error.
    */
   private onMetaWriteComplete(bio: Bio, errno: number): void {
-    if (errno === ERRNO.EIO) this.syncError.set(errno);
+    if (errno !== ERRNO.OK && errno !== ERRNO.ENOSPC) this.syncError.set(errno);
     this.endBio(bio, errno);
     this.isMetaBusy = false;
     const next = this.metaWaiting.shift();
@@ -516,7 +518,9 @@ export class FileDevice implements BlockDevice {
   private startOp(bio: Bio): void {
     const op = this.ops.get();
     assert(op !== undefined, 'no file operation object is available');
-    op.init(bio, this.isBufferedMetaWrite(bio) ? this.file.metaFd : this.file.fd);
+    const { fd, metaFd, uncachedFd } = this.file;
+    if (bypassesCache(bio, uncachedFd)) op.init(bio, uncachedFd);
+    else op.init(bio, this.isBufferedMetaWrite(bio) ? metaFd : fd);
     this.storageLimit.acquire(op);
   }
 
@@ -601,7 +605,8 @@ class FileOp implements LimitedCall {
   private fd = -1;
   private readonly device: FileDevice;
   private readonly file: OpenedFile;
-  private readonly transfer: Transfer;
+  private readonly transfer = new Transfer();
+  private readonly interruptions = new Interruptions();
   private readonly zeroPlan = new ZeroPlan();
   private readonly transferDone: (error: NodeJS.ErrnoException | null, bytes: number) => void;
   private readonly zeroDone: (errno: number) => void;
@@ -609,12 +614,12 @@ class FileOp implements LimitedCall {
   constructor(device: FileDevice, file: OpenedFile) {
     this.device = device;
     this.file = file;
-    this.transfer = new Transfer(file.direct);
     this.transferDone = (error, bytes) => {
       this.onTransferred(error, bytes);
     };
     this.zeroDone = (errno) => {
-      this.continueZeroing(this.zeroPlan.next(errno, file.unsupportedModes));
+      if (this.interruptions.mayRetry(errno)) this.continueZeroing(ZERO_CONTINUE);
+      else this.continueZeroing(this.zeroPlan.next(errno, device.zeroing.unsupportedModes));
     };
   }
 
@@ -622,16 +627,21 @@ class FileOp implements LimitedCall {
     assert(this.bio === null, 'a file op is in use');
     this.bio = bio;
     this.fd = fd;
+    this.interruptions.reset();
+  }
+
+  private get isUncached(): boolean {
+    return this.fd === this.file.uncachedFd;
   }
 
   onTurn(): void {
     const { bio, fd } = this;
     assert(bio !== null, 'a file operation has no bio');
     if (hasData(bio.op)) {
-      this.transfer.begin(bio);
+      this.transfer.begin(bio, this.file.direct || this.isUncached);
       this.transfer.start(fd, bio, this.transferDone);
     } else {
-      this.continueZeroing(this.zeroPlan.begin(bio, this.file.unsupportedModes));
+      this.continueZeroing(this.zeroPlan.begin(bio, this.device.zeroing.unsupportedModes));
     }
   }
 
@@ -640,14 +650,17 @@ class FileOp implements LimitedCall {
     assert(bio !== null, 'a file operation completed twice');
     if (error !== null) {
       const errno = toErrno(error);
-      if (!this.transfer.mayRetry(errno)) {
+      if (this.isUncached && mayRepeatThroughCache(errno)) {
+        this.fd = this.file.fd;
+        this.transfer.begin(bio, false);
+      } else if (!this.interruptions.mayRetry(errno)) {
         this.finish(errno);
         return;
       }
     } else if (bytes === 0) {
       // Fail the bio if the call transferred zero bytes, because that means end of file: the file
       // has been truncated.
-      this.finish(ERRNO.ENXIO);
+      this.finish(ERRNO.SECTORS_MISSING);
       return;
     } else if (!this.transfer.advance(bio, bytes)) {
       this.finish(ERRNO.OK);
@@ -677,23 +690,16 @@ class FileOp implements LimitedCall {
   }
 }
 
-function computeQueueLimits(file: OpenedFile, verified: VerifiedDiscards | null): QueueLimits {
-  const { zeroing, unsupportedModes } = file;
-  const canPunch = unsupportedModes.canPunch && (zeroing === 'unmap' || zeroing === 'in-place');
-  const canDiscard = verified?.sendsDiscards ?? (canPunch && zeroing === 'unmap');
-  const canZero = zeroing !== 'none' && unsupportedModes.canZero;
+function computeQueueLimits(file: OpenedFile): QueueLimits {
   return {
     ...DEFAULT_LIMITS,
     logicalBlockSize: file.logicalBlockSize,
     maxSectors: MAX_SECTORS_PER_BIO,
-    maxDiscardSectors: canDiscard ? MAX_ZERO_SECTORS_PER_BIO : 0,
-    maxWriteZeroesSectors: canZero ? MAX_ZERO_SECTORS_PER_BIO : 0,
-    // Report WRITE_ZEROES as slow for a block device that cannot punch holes. Such a device has no
-    // command to zero a range. A verified discard reads the whole range, and the kernel implements
-    // FALLOC_FL_ZERO_RANGE with ordinary writes of zeros.
-    slowZeroes: file.isBlockDevice && !canPunch,
+    maxDiscardSectors: file.canDiscard ? MAX_ZERO_SECTORS_PER_BIO : 0,
+    maxWriteZeroesSectors: file.zeroes === 'none' ? 0 : MAX_ZERO_SECTORS_PER_BIO,
+    slowZeroes: file.zeroes !== 'fast',
     isDisk: file.isBlockDevice,
-    discardZeroes: canDiscard,
+    discardZeroes: file.canDiscard,
     readOnly: file.readOnly,
   };
 }

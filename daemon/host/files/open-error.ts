@@ -4,6 +4,7 @@
  */
 
 import { getErrorCode, isDiskError } from '../os/system-error.ts';
+import { errnoName, toErrno } from '../../../core/base/errno.ts';
 import { getErrorMessage } from '../../../core/control/error.ts';
 
 export type OpenErrorCode =
@@ -31,6 +32,8 @@ export type OpenErrorCode =
   | 'no-space'
   /** The filesystem does not support O_DIRECT. */
   | 'no-direct'
+  /** The disk accepts only sequential writes. */
+  | 'zoned'
   /** The leg exists, but returns I/O errors or times out. */
   | 'broken'
   /** The separate file that should hold this leg's mirror metadata does not belong to this leg. */
@@ -77,8 +80,6 @@ const ERRORS_BY_CODE: Readonly<Record<string, readonly [OpenErrorCode, string]>>
   ENOSPC: ['no-space', 'cannot be created: no space left on the filesystem'],
   EDQUOT: ['no-space', 'cannot be created: disk quota exceeded'],
   EFBIG: ['size', 'cannot be created: the size exceeds the limit of its filesystem'],
-  EIO: ['broken', 'returned an I/O error'],
-  EREMOTEIO: ['broken', 'returned an I/O error'],
   ETIMEDOUT: ['broken', 'timed out'],
   ENOMEDIUM: ['not-a-device', 'has no medium'],
   ENXIO: ['not-a-device', 'cannot be opened: no such device'],
@@ -93,7 +94,8 @@ export function toOpenError(path: string, error: unknown): OpenError {
   if (error instanceof OpenError) return error;
   const known = ERRORS_BY_CODE[getErrorCode(error) ?? ''];
   if (known !== undefined) return new OpenError(known[0], `${path} ${known[1]}`);
+  if (isDiskError(error))
+    return new OpenError('broken', `${path} returned an I/O error (${errnoName(toErrno(error))})`);
   const reason = getErrorMessage(error);
-  const code = isDiskError(error) ? 'broken' : 'failed';
-  return new OpenError(code, `${path} cannot be opened: ${reason}`);
+  return new OpenError('failed', `${path} cannot be opened: ${reason}`);
 }

@@ -23,10 +23,15 @@ import type { CacheMode } from '../../../core/control/cache.ts';
 import { getErrorCode } from '../os/system-error.ts';
 import { LOCK, systemCalls, type SystemCalls } from '../os/syscalls.ts';
 import { readBlockDeviceInfo, type BlockDeviceInfo } from './block-device-info.ts';
-import { readStorage } from '../os/filesystem.ts';
+import {
+  isInMemoryFilesystem,
+  isRemoteFilesystem,
+  readStorage,
+  type Storage,
+} from '../os/filesystem.ts';
 import { findMountPoint, parseMounts } from '../os/mounts.ts';
 import { POOL_LIMITS } from './call-limit.ts';
-import { FileDevice, type OpenedFile, type Zeroing } from './file-device.ts';
+import { FileDevice, type OpenedFile } from './file-device.ts';
 import { createInUseError } from './holder.ts';
 import {
   checkFileType,
@@ -37,8 +42,7 @@ import {
 } from './leg-path.ts';
 import { OpenError, toOpenError } from './open-error.ts';
 import { resolveTrustedPath } from './trusted-path.ts';
-import { UnsupportedFallocModes, PROBE_MODE } from './zero-plan.ts';
-import { allocateAligned } from '../os/aligned-memory.ts';
+import { probeDirectBlockSize, probeHolePunching } from './probes.ts';
 import { realpath } from 'node:fs/promises';
 import { tryReadFile } from '../os/try-read.ts';
 
@@ -63,8 +67,8 @@ export interface OpenFileOptions {
   readonly maxBlockBytes?: number | undefined;
   /**
    * If true, the device has exclusive use of the file until it is closed, and opening fails if the
-   * file is in use. A regular file is locked with flock(2). A block device is claimed with O_EXCL
-   * instead, because udev postpones all events of a disk that is locked with flock(2).
+   * file is in use. A regular file is locked with flock(2), and readers can share it. A block device is
+   * claimed with O_EXCL instead, because udev postpones all events of a disk that is locked with flock(2).
    */
   readonly exclusive: boolean;
   /**
@@ -150,6 +154,9 @@ export async function checkDistinctFiles(paths: readonly string[]): Promise<void
   }
 }
 
+type ZeroingSupport = Pick<OpenedFile, 'canDiscard' | 'zeroes'>;
+type Access = ZeroingSupport & Pick<OpenedFile, 'sectors' | 'direct' | 'logicalBlockSize'>;
+
 /** Performs one open, and records its side effects so that they can be undone. */
 class FileOpener {
   private readonly path: string;
@@ -168,6 +175,8 @@ class FileOpener {
   private isOwnedElsewhere = false;
   /** True while a disk that will be written has only a read-only descriptor. */
   private isDeferred = false;
+  /** The descriptor that does nothing but hold the claim on the disk meanwhile. */
+  private claimFd: number | undefined;
 
   constructor(path: string, options: OpenFileOptions) {
     this.path = path;
@@ -188,23 +197,7 @@ class FileOpener {
     const isBlockDevice = opened.isBlockDevice();
     if (options.exclusive) await this.lock(fd, opened);
     await this.initializeSize(fd);
-    const info = isBlockDevice ? await readBlockDeviceInfo(opened.rdev) : await readFileInfo(fd);
-    checkSize(path, info.sizeBytes);
-    if (info.readOnly && !options.readOnly) {
-      throw new OpenError('read-only', `${path} is a read-only device`);
-    }
-    const { cache, maxBlockBytes = info.logicalBlockSize } = options;
-    const emulatesSmallBlocks =
-      isBlockDevice && info.logicalBlockSize > maxBlockBytes && cache !== 'none';
-    const direct = !emulatesSmallBlocks && this.tryEnableDirect(fd, isBlockDevice);
-    const block = emulatesSmallBlocks ? maxBlockBytes : info.logicalBlockSize;
-    const unsupportedModes = new UnsupportedFallocModes();
-    // Disable fallocate when emulating smaller blocks, because the disk can zero only its own,
-    // larger blocks.
-    if (emulatesSmallBlocks) unsupportedModes.addAll();
-    else if (!options.readOnly && !isBlockDevice && options.defersProbe !== true) {
-      await probeFallocateModes(unsupportedModes, syscalls, fd, info.sizeBytes);
-    }
+    const access = isBlockDevice ? await this.examineDisk(fd, opened) : await this.examineFile(fd);
     const storage = await readStorage(fd, opened);
     // A static import would load koffi before `systemCalls` can explain why that fails.
     const { InlineReader } = await import('../data-path/page-cache.ts');
@@ -213,39 +206,99 @@ class FileOpener {
       name: path,
       loop: options.loop,
       fd,
-      flushFd: this.isDeferred ? fd : await this.reopen(fd),
-      metaFd: this.isDeferred ? fd : await this.reopen(fd, constants.O_DSYNC),
-      sectors: info.sizeBytes / SECTOR_SIZE,
+      ...(this.isDeferred
+        ? { flushFd: fd, metaFd: fd, uncachedFd: -1 }
+        : await this.openSyncFds(fd, access.direct, storage)),
+      ...access,
       identity,
       readOnly: options.readOnly,
       isBlockDevice,
-      zeroing: chooseZeroing(info, direct),
       storage,
       isLinked: opened.nlink > 0n,
-      logicalBlockSize: direct ? await probeDirectBlockSize(fd, block, info.sizeBytes) : block,
-      direct,
-      inlineReader: direct ? null : new InlineReader(fd, storage.fsMagic),
-      unsupportedModes,
+      inlineReader: access.direct ? null : new InlineReader(fd, storage.fsMagic),
       syscalls,
       extend: (sizeBytes) => this.extend(fd, sizeBytes),
-      readSizeBytes: async () =>
-        (isBlockDevice ? await readBlockDeviceInfo(opened.rdev) : await readFileInfo(fd)).sizeBytes,
+      readSizeBytes: () => readSizeBytes(fd),
       release: () => this.release(),
       undo: () => this.undo(),
-      allowWrites: () => (upgrade ??= this.reopenWritable(file)),
+      allowWrites: () => (upgrade ??= this.reopenWritable(file, opened)),
     };
     return new FileDevice(file);
   }
 
-  /** The read-only descriptor stays open, because it holds the claim on the disk. */
-  private async reopenWritable(file: OpenedFile): Promise<void> {
+  private async examineDisk(fd: number, { rdev }: BigIntStats): Promise<Access> {
+    const { path, options } = this;
+    const disk = await readBlockDeviceInfo(rdev);
+    checkSize(path, disk.sizeBytes);
+    if (disk.readOnly && !options.readOnly)
+      throw new OpenError('read-only', `${path} is a read-only device`);
+    // Such a disk fails each write that is not at a zone's write pointer (queue/zoned in sysfs-block).
+    if (disk.isZoned && !options.readOnly) {
+      const reason =
+        'is a zoned disk (host-managed SMR or ZNS), which accepts only sequential writes';
+      throw new OpenError('zoned', `${path} ${reason}. Use a conventional disk`);
+    }
+    const sectors = disk.sizeBytes / SECTOR_SIZE;
+    const { logicalBlockSize } = disk;
+    const { cache, maxBlockBytes = logicalBlockSize } = options;
+    // The page cache can emulate smaller blocks, but the disk can zero only its own.
+    if (logicalBlockSize > maxBlockBytes && cache !== 'none')
+      return {
+        sectors,
+        direct: false,
+        logicalBlockSize: maxBlockBytes,
+        canDiscard: false,
+        zeroes: 'none',
+      };
+    const direct = this.tryEnableDirect(fd, true);
+    return { sectors, direct, logicalBlockSize, ...describeDiskZeroing(disk) };
+  }
+
+  private async examineFile(fd: number): Promise<Access> {
+    const { readOnly, exclusive, defersProbe = false } = this.options;
+    const file = { fd, sizeBytes: await readSizeBytes(fd), syscalls: this.syscalls };
+    checkSize(this.path, file.sizeBytes);
+    const direct = this.tryEnableDirect(fd, false);
+    return {
+      sectors: file.sizeBytes / SECTOR_SIZE,
+      direct,
+      logicalBlockSize: direct
+        ? await probeDirectBlockSize(file, exclusive && !readOnly)
+        : SECTOR_SIZE,
+      canDiscard: readOnly || defersProbe || (await probeHolePunching(file)),
+      zeroes: 'fast',
+    };
+  }
+
+  /** O_DIRECT does not affect a sync, so `flushFd` can also serve the reads that bypass the cache. */
+  private async openSyncFds(
+    fd: number,
+    direct: boolean,
+    { fsMagic }: Storage,
+  ): Promise<Pick<OpenedFile, 'flushFd' | 'metaFd' | 'uncachedFd'>> {
+    const flushFd = await this.reopen(fd);
+    const metaFd = await this.reopen(fd, constants.O_DSYNC);
+    const hasDiskCache = !direct && !isInMemoryFilesystem(fsMagic) && !isRemoteFilesystem(fsMagic);
+    const isUncached = hasDiskCache && this.syscalls.setDirect(flushFd) === ERRNO.OK;
+    return { flushFd, metaFd, uncachedFd: isUncached ? flushFd : -1 };
+  }
+
+  /**
+   * Moves the claim to the descriptor that writes. A claim belongs to one descriptor, and `truncate_bdev_range`
+   * fails the discards and the zeroing of any other with EBUSY if the range has dirty pages.
+   */
+  private async reopenWritable(file: OpenedFile, stats: BigIntStats): Promise<void> {
     if (!this.isDeferred) return;
     this.isDeferred = false;
-    Object.assign(file, {
-      fd: await this.reopen(file.fd, file.direct ? constants.O_DIRECT : 0),
-      flushFd: await this.reopen(file.fd),
-      metaFd: await this.reopen(file.fd, constants.O_DSYNC),
-    });
+    const syncFds = await this.openSyncFds(file.fd, file.direct, file.storage);
+    if (this.claimFd !== undefined) {
+      this.fds.splice(this.fds.indexOf(this.claimFd), 1);
+      await close(this.claimFd);
+    }
+    const flags =
+      this.accessMode | this.getClaimFlag(stats) | (file.direct ? constants.O_DIRECT : 0);
+    const fd = await this.openUnlessBusy(stats, () => reopenFd(this.path, file.fd, flags));
+    Object.assign(file, { fd, ...syncFds });
   }
 
   /** Closes all descriptors, which releases the lock. */
@@ -298,27 +351,35 @@ class FileOpener {
   private async openExisting(existing: BigIntStats): Promise<number> {
     const { readOnly, exclusive, defersWrites = false } = this.options;
     this.isDeferred = defersWrites && !readOnly && existing.isBlockDevice();
-    const { O_RDONLY, O_RDWR, O_EXCL } = constants;
     // Check this daemon's own locks first, because EBUSY from the kernel would not identify the
     // holder.
     if (exclusive) this.rejectIfLocked(getFileIdentity(existing));
-    // With O_EXCL, the kernel rejects a block device that is mounted or claimed, for example by md
-    // or LVM.
-    const exclusiveFlag = existing.isBlockDevice() && exclusive ? O_EXCL : 0;
+    const flags = this.accessMode | this.getClaimFlag(existing);
+    const fd = await this.openUnlessBusy(existing, () => openLegPath(this.path, flags));
+    if (!this.isDeferred) return fd;
+    this.claimFd = fd;
+    return this.reopen(fd);
+  }
+
+  private get accessMode(): number {
+    return this.options.readOnly || this.isDeferred ? constants.O_RDONLY : constants.O_RDWR;
+  }
+
+  /** With O_EXCL, the kernel rejects a block device that is mounted or claimed, for example by md or LVM. */
+  private getClaimFlag(stats: BigIntStats): number {
+    return stats.isBlockDevice() && this.options.exclusive ? constants.O_EXCL : 0;
+  }
+
+  private async openUnlessBusy(stats: BigIntStats, open: () => Promise<number>): Promise<number> {
     for (let triesLeft = LOCK_TRIES; triesLeft > 0; triesLeft -= 1) {
-      try {
-        const fd = await openLegPath(
-          this.path,
-          (readOnly || this.isDeferred ? O_RDONLY : O_RDWR) | exclusiveFlag,
-        );
+      const fd = await open().catch(ignore(['EBUSY']));
+      if (fd !== undefined) {
         this.fds.push(fd);
         return fd;
-      } catch (error) {
-        if (getErrorCode(error) !== 'EBUSY') throw error;
       }
       await sleep(LOCK_RETRY_MS);
     }
-    throw createInUseError(this.path, existing);
+    throw createInUseError(this.path, stats);
   }
 
   private tryEnableDirect(fd: number, isBlockDevice: boolean): boolean {
@@ -339,8 +400,7 @@ class FileOpener {
    * path changed.
    */
   private async reopen(fd: number, extraFlags = 0): Promise<number> {
-    const { O_RDONLY, O_RDWR } = constants;
-    const flags = (this.options.readOnly ? O_RDONLY : O_RDWR) | extraFlags;
+    const flags = this.accessMode | extraFlags;
     const newFd = await reopenFd(this.path, fd, flags);
     this.fds.push(newFd);
     return newFd;
@@ -355,7 +415,7 @@ class FileOpener {
   }
 
   /**
-   * Takes an exclusive flock(2) on a regular file, retrying for about a second. A block device has
+   * Takes a flock(2) on a regular file, retrying for about a second. A block device has
    * already been claimed by `openExisting`. Then records the file in `lockedFiles`, and checks that
    * the path still names the file.
    * @throws OpenError with code `busy`, `held` or `contested` if the file is already locked or was
@@ -366,11 +426,13 @@ class FileOpener {
     const { path, syscalls } = this;
     const identity = getFileIdentity(stats);
     this.rejectIfLocked(identity);
+    // NFS refuses an exclusive lock on a read-only descriptor (`nfs4_proc_lock`).
+    const operation = (this.options.readOnly ? LOCK.SH : LOCK.EX) | LOCK.NB;
     let triesLeft = LOCK_TRIES;
     while (stats.isFile()) {
       // Another open in this process may have taken the lock during an earlier attempt.
       this.rejectIfLocked(identity);
-      const errno = await syscalls.flockAsync(fd, LOCK.EX | LOCK.NB);
+      const errno = await syscalls.flockAsync(fd, operation);
       triesLeft -= 1;
       if (errno === ERRNO.OK) break;
       if (errno !== ERRNO.EAGAIN) {
@@ -415,42 +477,16 @@ class FileOpener {
   }
 }
 
-async function readFileInfo(fd: number): Promise<BlockDeviceInfo> {
-  const { size } = await fstat(fd, { bigint: true });
-  return {
-    sizeBytes: Number(size),
-    logicalBlockSize: SECTOR_SIZE,
-    readOnly: false,
-    hasDiscard: true,
-    hasWriteZeroes: true,
-  };
+async function readSizeBytes(fd: number): Promise<number> {
+  const stats = await fstat(fd, { bigint: true });
+  return stats.isFile() ? Number(stats.size) : (await readBlockDeviceInfo(stats.rdev)).sizeBytes;
 }
 
-function chooseZeroing({ hasDiscard, hasWriteZeroes }: BlockDeviceInfo, direct: boolean): Zeroing {
-  if (hasWriteZeroes) return hasDiscard ? 'unmap' : 'in-place';
-  return hasDiscard && direct ? 'verified-discard' : 'none';
-}
-
-/**
- * Tests whether the filesystem can punch holes, and adds that mode to `unsupported` if it cannot.
- * The probe punches beyond the end of the file, where no data can be lost. The modification time is
- * restored afterward, because the daemon uses that time to detect writes by other programs. If this
- * process may not set the time, the probe is skipped and the first real request discovers the
- * answer.
- */
-async function probeFallocateModes(
-  unsupported: UnsupportedFallocModes,
-  syscalls: SystemCalls,
-  fd: number,
-  sizeBytes: number,
-): Promise<void> {
-  const { mtimeNs } = await fstat(fd, { bigint: true });
-  if ((await syscalls.setMtime(fd, mtimeNs)) !== ERRNO.OK) return;
-  const errno = await new Promise<number>((done) => {
-    syscalls.fallocateAsync(fd, PROBE_MODE, sizeBytes, SECTOR_SIZE, done);
-  });
-  await syscalls.setMtime(fd, mtimeNs);
-  if (errno === ERRNO.EOPNOTSUPP || errno === ERRNO.ENOSYS) unsupported.add(PROBE_MODE);
+/** A zeroing command that allocates would fill a thin disk, which therefore zeroes by a discard. */
+function describeDiskZeroing(disk: BlockDeviceInfo): ZeroingSupport {
+  const { hasDiscard: canDiscard, hasWriteZeroes, zeroingAllocates } = disk;
+  if (!canDiscard) return { canDiscard, zeroes: hasWriteZeroes ? 'fast' : 'none' };
+  return { canDiscard, zeroes: hasWriteZeroes && !zeroingAllocates ? 'fast' : 'slow' };
 }
 
 function checkSize(path: string, sizeBytes: number): void {
@@ -477,37 +513,6 @@ async function statOrUndefined(path: string): Promise<BigIntStats | undefined> {
     if (getErrorCode(error) === 'ENOENT') return undefined;
     throw toOpenError(path, error);
   }
-}
-
-const read = promisify(fs.read);
-
-/** The largest logical block size that Linux supports. */
-const MAX_LOGICAL_BLOCK_BYTES = 65536;
-
-/**
- * Returns the block size that O_DIRECT requires on `fd`: the smallest size, doubling from
- * `minBytes`, for which a read succeeds, or `MAX_LOGICAL_BLOCK_BYTES` if all smaller sizes fail
- * with EINVAL. Other read errors are thrown. `sizeBytes` is the size of the file. Probing is
- * necessary because a filesystem may require either the disk's block size or its own, and only
- * recent kernels report which.
- */
-async function probeDirectBlockSize(
-  fd: number,
-  minBytes: number,
-  sizeBytes: number,
-): Promise<number> {
-  const memory = allocateAligned(MAX_LOGICAL_BLOCK_BYTES);
-  for (let block = minBytes; block < MAX_LOGICAL_BLOCK_BYTES; block *= 2) {
-    // Avoid offset 0 if the file is large enough, because 0 satisfies every alignment.
-    const offset = sizeBytes >= 2 * block ? block : 0;
-    try {
-      await read(fd, memory, 0, block, offset);
-      return block;
-    } catch (error) {
-      if (getErrorCode(error) !== 'EINVAL') throw error;
-    }
-  }
-  return MAX_LOGICAL_BLOCK_BYTES;
 }
 
 /**

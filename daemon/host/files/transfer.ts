@@ -5,7 +5,6 @@
 
 import fs from 'node:fs';
 import { assert } from '../../../core/base/assert.ts';
-import { ERRNO } from '../../../core/base/errno.ts';
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
@@ -17,12 +16,6 @@ import { allocateAligned } from '../os/aligned-memory.ts';
  */
 const IOV_MAX = 1024;
 
-/**
- * Limits the retries after EINTR or EAGAIN, so that a persistent error cannot cause an endless
- * loop.
- */
-const MAX_INTERRUPTIONS = 100;
-
 type TransferDone = (error: NodeJS.ErrnoException | null, bytes: number) => void;
 
 /**
@@ -31,22 +24,17 @@ type TransferDone = (error: NodeJS.ErrnoException | null, bytes: number) => void
  */
 export class Transfer {
   private doneBytes = 0;
-  private interruptions = 0;
   /** The segments of the current call. The array is reused to avoid reallocating it. */
   private readonly views: Uint8Array[] = [];
-  private readonly isDirect: boolean;
+  private isDirect = false;
   /** The page-aligned buffer for O_DIRECT, needed because Node does not align ordinary buffers. */
   private bounceBuffer: Uint8Array | null = null;
 
   /** `isDirect` is true if the descriptor has O_DIRECT. */
-  constructor(isDirect: boolean) {
-    this.isDirect = isDirect;
-  }
-
-  begin(bio: Bio): void {
+  begin(bio: Bio, isDirect: boolean): void {
     this.doneBytes = 0;
-    this.interruptions = 0;
-    if (!this.isDirect) return;
+    this.isDirect = isDirect;
+    if (!isDirect) return;
     const bytes = sectorsToBytes(bio.sectors);
     if (this.bounceBuffer === null || this.bounceBuffer.length < bytes)
       this.bounceBuffer = allocateAligned(bytes);
@@ -57,8 +45,8 @@ export class Transfer {
   start(fd: number, bio: Bio, done: TransferDone): void {
     const position = sectorsToBytes(bio.sector) + this.doneBytes;
     const read = bio.op === REQ_OP.READ;
-    if (this.bounceBuffer !== null) {
-      const { bounceBuffer, doneBytes } = this;
+    const { bounceBuffer, doneBytes } = this;
+    if (this.isDirect && bounceBuffer !== null) {
       const length = sectorsToBytes(bio.sectors) - doneBytes;
       if (read) fs.read(fd, bounceBuffer, doneBytes, length, position, done);
       else fs.write(fd, bounceBuffer, doneBytes, length, position, done);
@@ -85,15 +73,9 @@ export class Transfer {
     this.doneBytes += bytes;
     assert(this.doneBytes <= sectorsToBytes(bio.sectors), 'more bytes transferred than requested');
     if (this.doneBytes < sectorsToBytes(bio.sectors)) return true;
-    if (this.bounceBuffer !== null && bio.op === REQ_OP.READ)
+    if (this.isDirect && this.bounceBuffer !== null && bio.op === REQ_OP.READ)
       copyBounceBuffer(bio, this.bounceBuffer);
     return false;
-  }
-
-  mayRetry(errno: number): boolean {
-    if (errno !== ERRNO.EINTR && errno !== ERRNO.EAGAIN) return false;
-    this.interruptions += 1;
-    return this.interruptions <= MAX_INTERRUPTIONS;
   }
 
   private collectViews(bio: Bio): void {

@@ -10,7 +10,7 @@ import type { Bio } from '../../../core/block/bio.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 
 /**
- * Returns ENXIO if the bio would write metadata beyond the current end of a regular file, and
+ * Returns SECTORS_MISSING if the bio would write metadata beyond the current end of a regular file, and
  * otherwise 0. Such a write must fail, because it would restore the file's size and leave
  * undetectable holes where the data was. Returns the errno of fstat(2) if the size is unknown, as on
  * an XFS that has shut down. Do not call this on a network or FUSE filesystem, where fstat can block.
@@ -20,7 +20,9 @@ export function checkMetadataWrite(fd: number, { op, flags, sector, sectors }: B
   try {
     // eslint-disable-next-line no-restricted-syntax -- reads the cached inode of a local file
     const stats = fstatSync(fd);
-    return stats.isFile() && stats.size < sectorsToBytes(sector + sectors) ? ERRNO.ENXIO : ERRNO.OK;
+    return stats.isFile() && stats.size < sectorsToBytes(sector + sectors)
+      ? ERRNO.SECTORS_MISSING
+      : ERRNO.OK;
   } catch (error) {
     return toErrno(error);
   }

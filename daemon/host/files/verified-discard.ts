@@ -1,11 +1,11 @@
 /*
- * Implements DISCARD and WRITE_ZEROES on a disk that can discard but has no command to zero a range,
- * such as a SATA SSD. Both engines use this module.
+ * Implements DISCARD on a disk, for both engines. A disk without a zeroing command, such as a SATA SSD,
+ * also zeroes in this way (zeroing.ts).
  *
  * Linux promises nothing about the content of a discarded range, whereas the legs of a mirror must stay
  * identical (invariant I17). Each bio therefore takes three steps: BLKDISCARD, a read of the whole range,
  * and a write of zeros wherever the read returned anything else. Every range is read, because a disk
- * may ignore small discards, or the unaligned ends of large ones. The disk must be open with O_DIRECT:
+ * may ignore small discards, or the unaligned ends of large ones. The read bypasses the page cache, because
  * the kernel zeroes the cached part of a partly discarded page, whatever the disk returns.
  *
  * To the mirror, the three steps are one write, so its write-intent bitmap covers a crash between them.
@@ -20,7 +20,7 @@ import { Pool } from '../../../core/base/pool.ts';
 import { Ring } from '../../../core/base/ring.ts';
 import { sectorsFloor, sectorsToBytes } from '../../../core/base/units.ts';
 import { Bio, type BioOwner } from '../../../core/block/bio.ts';
-import { REQ_FLAG, REQ_OP, type ReqOp } from '../../../core/block/op.ts';
+import { hasData, REQ_FLAG, REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 import { isZero } from '../../../core/mirror/background/compare-bytes.ts';
 import { allocateAligned } from '../os/aligned-memory.ts';
 
@@ -45,16 +45,11 @@ export interface DiscardingDisk {
   onDiscardsEnded(): void;
 }
 
-/** Returns true if the bio asks for zeros and permits the disk to deallocate the range. */
-export function mayUnmap({ op, flags }: Bio): boolean {
-  return op === REQ_OP.DISCARD || (op === REQ_OP.WRITE_ZEROES && (flags & REQ_FLAG.NOUNMAP) === 0);
-}
-
 /** Zeroes ranges of one disk in the order of their submission. */
 export class VerifiedDiscards {
   readonly disk: DiscardingDisk;
   /** False once discards have turned out to be useless. Ranges are then overwritten right away. */
-  sendsDiscards: boolean;
+  sendsDiscards = true;
   /** Counts the completed reads and writes, which show that the disk is working through the queue. */
   completedTransfers = 0;
   /** The number of bios that this object has passed to `disk.submit`, and that have not ended. */
@@ -63,15 +58,14 @@ export class VerifiedDiscards {
   private readonly waiting = new Ring<Bio>(16);
   private excessSectors = 0;
 
-  constructor(disk: DiscardingDisk, sendsDiscards = true) {
+  constructor(disk: DiscardingDisk) {
     this.disk = disk;
-    this.sendsDiscards = sendsDiscards;
     this.jobs = new Pool(1, MAX_JOBS, () => new ZeroingJob(this));
   }
 
   /** Makes the range of a valid, nonempty bio read as zeros, and then calls `disk.onZeroed`. */
   submit(bio: Bio): void {
-    assert(mayUnmap(bio) && bio.sectors > 0, 'a bio that must not be discarded');
+    assert(!hasData(bio.op) && bio.sectors > 0, 'a bio that must not be discarded');
     const job = this.jobs.get();
     if (job === undefined) this.waiting.push(bio);
     else job.start(bio);
@@ -194,6 +188,7 @@ class ZeroingJob implements BioOwner {
   private startTransfer(op: ReqOp, sectors: number): void {
     const { transfer, doneSectors } = this;
     transfer.op = op;
+    transfer.flags = op === REQ_OP.READ ? REQ_FLAG.BACKGROUND : REQ_FLAG.NONE;
     transfer.sector = this.chunkSector + doneSectors;
     transfer.sectors = sectors;
     transfer.error = ERRNO.OK;

@@ -1,5 +1,5 @@
 /*
- * Chooses the fallocate(2) calls that implement a DISCARD or WRITE_ZEROES bio for file-device.ts.
+ * Chooses the fallocate(2) calls that implement a DISCARD or WRITE_ZEROES bio, for both engines.
  * Filesystems support different modes, so each operation has a list of alternatives, and
  * unsupported modes are remembered per file.
  */
@@ -7,6 +7,7 @@
 import { assert } from '../../../core/base/assert.ts';
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { Bio } from '../../../core/block/bio.ts';
+import type { QueueLimits } from '../../../core/block/limits.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { FALLOC_FL } from '../os/syscalls.ts';
 
@@ -27,17 +28,11 @@ const MODE_SEQUENCES = {
   DISCARD: [[PUNCH_HOLE]],
   UNMAP: [[PUNCH_HOLE], [ZERO_RANGE]],
   /**
-   * Some filesystems, such as tmpfs, can punch holes but not zero ranges. The hole is then
-   * reallocated.
+   * Some filesystems can punch holes but not zero ranges (`shmem_fallocate`, `nfs42_fallocate`). The hole
+   * is then reallocated.
    */
   NOUNMAP: [[ZERO_RANGE], [PUNCH_HOLE, ALLOCATE]],
 } as const satisfies Readonly<Record<string, readonly ModeSequence[]>>;
-
-/**
- * Limits the retries after EINTR or EAGAIN, so that a persistent error cannot cause an endless
- * loop.
- */
-const MAX_INTERRUPTIONS = 100;
 
 /**
  * The fallocate modes that a file has rejected as unsupported, so that later requests do not try
@@ -45,25 +40,31 @@ const MAX_INTERRUPTIONS = 100;
  */
 export class UnsupportedFallocModes {
   private readonly modes = new Set<number>();
+  private readonly isSupported = (mode: number): boolean => !this.modes.has(mode);
+  private readonly allows = (sequence: ModeSequence): boolean => sequence.every(this.isSupported);
+
+  /** Starts with the modes that `limits` already rule out. */
+  constructor({ isDisk, slowZeroes, maxDiscardSectors, maxWriteZeroesSectors }: QueueLimits) {
+    const canPunch = isDisk === true ? slowZeroes !== true : maxDiscardSectors > 0;
+    if (!canPunch) this.add(PUNCH_HOLE);
+    if (maxWriteZeroesSectors === 0) this.modes.add(PUNCH_HOLE).add(ZERO_RANGE);
+  }
 
   add(mode: number): void {
     this.modes.add(mode);
   }
 
-  addAll(): void {
-    this.modes.add(PUNCH_HOLE).add(ZERO_RANGE).add(ALLOCATE);
-  }
-
-  allows(sequence: ModeSequence): boolean {
-    return sequence.every((mode) => !this.modes.has(mode));
+  /** Returns the first sequence without an unsupported mode. */
+  findAllowed(sequences: readonly ModeSequence[]): ModeSequence | undefined {
+    return sequences.find(this.allows);
   }
 
   get canPunch(): boolean {
-    return this.allows(MODE_SEQUENCES.DISCARD[0]);
+    return this.isSupported(PUNCH_HOLE);
   }
 
   get canZero(): boolean {
-    return MODE_SEQUENCES.UNMAP.some((sequence) => this.allows(sequence));
+    return MODE_SEQUENCES.UNMAP.some(this.allows);
   }
 }
 
@@ -82,7 +83,6 @@ export class ZeroPlan {
   private sequences: readonly ModeSequence[] = [];
   private sequence: ModeSequence = [];
   private step = 0;
-  private interruptions = 0;
 
   /**
    * Selects the first call for the bio and returns ZERO_CONTINUE. Returns EOPNOTSUPP if no
@@ -90,15 +90,13 @@ export class ZeroPlan {
    * itself.
    */
   begin(bio: Bio, unsupported: UnsupportedFallocModes): number {
-    this.interruptions = 0;
     this.sequences = selectSequences(bio);
     return this.selectSequence(unsupported);
   }
 
   /**
    * Advances the plan after a call returned `errno`. Returns ZERO_CONTINUE, or the final errno (0
-   * for success). After EINTR or EAGAIN, the call is repeated up to `MAX_INTERRUPTIONS` times.
-   * After EOPNOTSUPP or ENOSYS, the mode is added to `unsupported` and the plan switches to the
+   * for success). After EOPNOTSUPP or ENOSYS, the mode is added to `unsupported` and the plan switches to the
    * next alternative, or ends with EOPNOTSUPP if none is left.
    */
   next(errno: number, unsupported: UnsupportedFallocModes): number {
@@ -109,10 +107,6 @@ export class ZeroPlan {
         if (this.step === this.sequence.length) return ERRNO.OK;
         this.mode = this.sequence[this.step] ?? ALLOCATE;
         return ZERO_CONTINUE;
-      case ERRNO.EINTR:
-      case ERRNO.EAGAIN:
-        this.interruptions += 1;
-        return this.interruptions <= MAX_INTERRUPTIONS ? ZERO_CONTINUE : errno;
       case ERRNO.EOPNOTSUPP:
       case ERRNO.ENOSYS:
         unsupported.add(this.mode);
@@ -123,7 +117,7 @@ export class ZeroPlan {
   }
 
   private selectSequence(unsupported: UnsupportedFallocModes): number {
-    const sequence = this.sequences.find((candidate) => unsupported.allows(candidate));
+    const sequence = unsupported.findAllowed(this.sequences);
     const mode = sequence?.[0];
     if (sequence === undefined || mode === undefined) return ERRNO.EOPNOTSUPP;
     this.sequence = sequence;

@@ -10,7 +10,7 @@ import { getErrorCode } from './system-error.ts';
 export interface Storage {
   /** A key that is equal for the files of one filesystem, which hang together. For a disk, `disk RDEV`. */
   readonly id: string;
-  /** The statfs(2) `f_type`, or 0 if it is unavailable, for example without /proc. */
+  /** The statfs(2) `f_type`, or 0 for a disk, and if it is unavailable, for example without /proc. */
   readonly fsMagic: number;
   readonly isDisk: boolean;
 }
@@ -32,15 +32,21 @@ export function isRemoteFilesystem(fsMagic: number): boolean {
   return REMOTE_FS_MAGICS.has(fsMagic);
 }
 
+/** Returns true for tmpfs and ramfs, which have no disk behind the page cache. */
+export function isInMemoryFilesystem(fsMagic: number): boolean {
+  return fsMagic === 0x01021994 || fsMagic === 0x858458f6;
+}
+
 /** Returns the space that backups and growing snapshot stores leave free: 10%, but at most 10 GiB. */
 export function getReserveBytes({ blocks, bsize }: StatsFs): number {
   return Math.min(10 * 2 ** 30, Math.floor((blocks * bsize) / 10));
 }
 
 export async function readStorage(fd: number, stats: BigIntStats): Promise<Storage> {
-  const isDisk = stats.isBlockDevice();
+  // For a disk, statfs(2) would describe the tmpfs that holds its node.
+  if (stats.isBlockDevice()) return { id: `disk ${stats.rdev}`, fsMagic: 0, isDisk: true };
   const fsMagic = (await statfs(`/proc/self/fd/${fd}`).catch(ignore(isSystemError)))?.type ?? 0;
-  return { id: isDisk ? `disk ${stats.rdev}` : `filesystem ${stats.dev}`, fsMagic, isDisk };
+  return { id: `filesystem ${stats.dev}`, fsMagic, isDisk: false };
 }
 
 /**

@@ -59,6 +59,8 @@ export interface SystemCalls {
   getXattrSize(path: string, name: string): number;
   /** Calls lseek(2) and returns the new offset. `whence` is a `SEEK` value. */
   lseek(fd: number, offsetBytes: number, whence: number): number;
+  /** Returns the offset of the file's first data, on the thread pool. -ENXIO means that there is none. */
+  seekDataAsync(fd: number): Promise<number>;
   /** Fills a struct fiemap with the FS_IOC_FIEMAP ioctl. `map` must be aligned to 4 bytes. */
   fiemap(fd: number, map: Uint8Array): number;
   /**
@@ -112,7 +114,7 @@ export interface PeerCredentials {
 /** The `SEEK_*` constants of unistd.h. */
 export const SEEK = { END: 2, DATA: 3, HOLE: 4 } as const;
 /** The `LOCK_*` constants of fcntl.h. */
-export const LOCK = { EX: 2, NB: 4, UN: 8 } as const;
+export const LOCK = { SH: 1, EX: 2, NB: 4, UN: 8 } as const;
 /**
  * The `FALLOC_FL_*` constants of linux/falloc.h. ALLOCATE stands for the default mode, without
  * flags.
@@ -337,6 +339,12 @@ function createSystemCalls(koffi: Koffi): SystemCalls {
     setMtime: (fd, mtimeNs) => callAsync(c.futimens, fd, encodeMtime(mtimeNs)),
     getXattrSize: (path, name) => result(c.getxattr(path, name, null, 0)),
     lseek: (...args) => result(c.lseek(...args)),
+    seekDataAsync: (fd) =>
+      new Promise((resolve) => {
+        c.lseek.async(fd, 0, SEEK.DATA, (error, value) =>
+          resolve(error === null ? result(value) : -ERRNO.EAGAIN),
+        );
+      }),
     fiemap: (fd, map) =>
       result(c.ioctlPointer(fd, FS_IOC_FIEMAP, new Int32Array(map.buffer, map.byteOffset))),
     peerCredentials: (fd) => peerCredentials(c.getsockopt, fd),

@@ -33,13 +33,21 @@ const ERRNO_MESSAGES: Readonly<Record<string, string>> = {
   EROFS: 'read-only file system',
 };
 
-/** EIO, and the errors of a corrupt filesystem (EBADMSG, EUCLEAN) or a dead FUSE server (ENOTCONN). */
-const DISK_ERRNOS = [5, 74, 117, 107];
+/** The errors that concern a path, a request, free space or the resources of this process. */
+const HARMLESS_CODES = new Set([
+  ...['ENOENT', 'EEXIST', 'ENOTDIR', 'EISDIR', 'ENOTEMPTY', 'ELOOP', 'ENAMETOOLONG', 'EXDEV'],
+  ...['EACCES', 'EPERM', 'EROFS', 'ETXTBSY', 'EBUSY', 'EINTR', 'EAGAIN'],
+  ...['EBADF', 'EINVAL', 'ENOTSUP', 'ENOSYS'],
+  ...['ENOSPC', 'EDQUOT', 'EFBIG', 'EMFILE', 'ENFILE', 'ENOMEM'],
+]);
 
-/** Returns true if a system error means that the filesystem or its disk is broken. */
+/**
+ * Returns true if a system error means that the filesystem or its disk is broken. Filesystems pass on the disk's
+ * own errno (`blk_status_to_errno`), and add others, such as EUCLEAN for corruption.
+ */
 export function isDiskError(error: unknown): boolean {
-  const errno = getErrorField(error, 'errno');
-  return typeof errno === 'number' && DISK_ERRNOS.includes(Math.abs(errno));
+  const isFromKernel = typeof getErrorField(error, 'errno') === 'number';
+  return isFromKernel && !HARMLESS_CODES.has(getErrorCode(error) ?? '');
 }
 
 /**

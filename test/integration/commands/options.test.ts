@@ -135,7 +135,7 @@ const CASES: { readonly [K in OptionKey]: OptionCase<K> } = {
     value: ['none'],
     expectEffect: async () => {
       expect(listOpenFlags('a.img').some((flags) => flags & constants.O_DIRECT)).toBe(true);
-      // That is not enough, because io_uring also has such a descriptor for a cached leg.
+      // That is not enough, because a cached leg also has such a descriptor.
       await write(1, 0, 2);
       expect(Number(runProgram('fincore', '-bno', 'RES', path('a.img')))).toBeLessThan(MIB);
     },

@@ -4,12 +4,12 @@
  *
  * `sim.unreportedErrors` maps each client (origin) that has not yet received the error to the
  * simulation step at which the error occurred. A step is the simulator's unit of logical time. The
- * checker removes a client from that map when a FLUSH or FUA request of the client fails with an
- * error other than EOPNOTSUPP.
+ * checker removes a client from that map when a FLUSH or FUA request of the client fails without
+ * having been declined.
  */
 
 import { ERRNO } from '../../../core/base/errno.ts';
-import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
+import { isDeclined, REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import type { ClientOp } from '../model/client-op.ts';
 import { fail, type Checker } from './checker.ts';
 
@@ -21,9 +21,9 @@ export const writebackErrorChecker: Checker = {
     if (!isFlushOrFua(op)) return;
     const errorStep = sim.unreportedErrors.get(op.origin);
     if (errorStep === undefined) return;
-    // Any error except EOPNOTSUPP counts as reporting the writeback error to the client. After
-    // EOPNOTSUPP, the client just falls back to another command.
-    if (op.error !== ERRNO.OK && op.error !== ERRNO.EOPNOTSUPP)
+    // Any error counts as reporting the writeback error to the client. After a declined
+    // request, however, the client just falls back to another command.
+    if (op.error !== ERRNO.OK && !isDeclined(op.op, op.error))
       sim.unreportedErrors.delete(op.origin);
     // Check only successful requests other than DISCARD. A DISCARD can succeed without reaching the
     // legs, so its success says nothing about durability.

@@ -12,7 +12,7 @@
  */
 
 import { ERRNO } from '../../../core/base/errno.ts';
-import { REQ_OP } from '../../../core/block/op.ts';
+import { isDeclined, REQ_OP } from '../../../core/block/op.ts';
 import type { ClientOp } from '../model/client-op.ts';
 import { at } from '../util/at.ts';
 import type { Simulation } from '../harness/simulation.ts';
@@ -70,14 +70,12 @@ export function isAnchorStalled(sim: Simulation): boolean {
 }
 
 /**
- * Returns true if the injected faults justify the error with which `op` completed. EOPNOTSUPP is
- * accepted only for WRITE_ZEROES and DISCARD. Other errors depend on the atlas, but are always
+ * Returns true if the injected faults justify the error with which `op` completed. A mirror may
+ * always decline WRITE_ZEROES and DISCARD. Other errors depend on the atlas, but are always
  * accepted while `isAnchorOutOfSync` is true.
  */
 function isErrorAllowed(sim: Simulation, op: ClientOp): boolean {
-  if (op.error === ERRNO.EOPNOTSUPP) {
-    return op.op === REQ_OP.WRITE_ZEROES || op.op === REQ_OP.DISCARD;
-  }
+  if (isDeclined(op.op, op.error)) return true;
   if (isAnchorOutOfSync(sim)) return true;
   // In `latent` mode, accept the error if the mirror has ejected a leg for too many read errors, as
   // md does. That leg may have had the only readable copy of sectors that the mirror did not yet

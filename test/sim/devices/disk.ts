@@ -17,11 +17,12 @@ import type { Bio } from '../../../core/block/bio.ts';
 import { bioError, type BlockDevice } from '../../../core/block/device.ts';
 import type { QueueLimits } from '../../../core/block/limits.ts';
 import type { Loop } from '../../../core/block/loop.ts';
-import { isWriteOp, REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
+import { isDeclined, isWriteOp, REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { EXTENT_FLAG, type Extent, type ZeroQuery } from '../../../core/block/extent.ts';
 import { needsSync, SyncErrorLatch } from '../../../core/block/sync-error-latch.ts';
 import type { SimClock } from '../harness/clock.ts';
-import { wordAt } from '../util/at.ts';
+import { DISK_ERRNOS } from '../../support/disk-errnos.ts';
+import { at, wordAt } from '../util/at.ts';
 import {
   decodeSector,
   forEachSector,
@@ -419,8 +420,21 @@ export class SimDisk implements BlockDevice {
     bio.error = validationErrno === 0 ? this.execute(transfer) : validationErrno;
     this.transfers.delete(transfer);
     if (bio.error === ERRNO.EIO && needsSync(bio)) this.syncError?.set(bio.error);
+    if (bio.error === ERRNO.EIO && validationErrno === 0) bio.error = this.chooseFailureErrno(bio);
     if (this.syncError === null) this.loop.defer(bio);
     else this.syncError.end(bio, bio.error);
+  }
+
+  /**
+   * Returns the errno with which the disk reports a failure. The faults use EIO for all of them. The choice depends
+   * on the time, because drawing a number would change the run of every recorded seed.
+   */
+  private chooseFailureErrno(bio: Bio): number {
+    const errno = at(DISK_ERRNOS, Math.round(this.clock.nowMs() * 1000) % DISK_ERRNOS.length);
+    // These two promise that no data has changed, and are faults of their own.
+    const isHarmless =
+      isDeclined(bio.op, errno) || (errno === ERRNO.ENOSPC && bio.op !== REQ_OP.READ);
+    return isHarmless ? ERRNO.EIO : errno;
   }
 
   /**

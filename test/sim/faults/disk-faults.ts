@@ -61,7 +61,7 @@ export class DiskFaults {
    */
   bytesPerMs = Infinity;
   /**
-   * The first sector that a truncated disk no longer has. Requests that reach it fail with ENXIO.
+   * The first sector that a truncated disk no longer has. Requests that reach it fail with SECTORS_MISSING.
    */
   truncatedAt = Infinity;
   /** Whether a request has failed because of the truncation. */
@@ -158,7 +158,7 @@ export class DiskFaults {
 
   /**
    * Returns the errno with which the bio must fail, or 0, and consumes one use of the matching
-   * fault. A truncation (ENXIO) takes precedence over a bad block (EIO), and both take precedence
+   * fault. A truncation (SECTORS_MISSING) takes precedence over a bad block (EIO), and both take precedence
    * over the added faults. Also updates `ioCounts` and `hasReportedTruncation`.
    */
   trigger(bio: Bio): number {
@@ -172,7 +172,7 @@ export class DiskFaults {
   private consumeFault(bio: Bio): number {
     if (bio.op !== REQ_OP.FLUSH && bio.sector + bio.sectors > this.truncatedAt) {
       this.hasReportedTruncation = true;
-      return ERRNO.ENXIO;
+      return ERRNO.SECTORS_MISSING;
     }
     if (bio.op === REQ_OP.READ && this.hasBadBlock(bio.sector, bio.sectors)) return ERRNO.EIO;
     for (const fault of this.faults) {

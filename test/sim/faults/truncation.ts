@@ -16,7 +16,7 @@ import { isAnchorOutOfSync } from '../checkers/i10-last-copy.ts';
  * Truncates and restores "expendable" legs, which are those that the fault policy (`FaultAtlas`)
  * allows to fail. The data after the truncation point is lost.
  *
- * The first request that reaches past that point fails with ENXIO, and the mirror must then eject
+ * The first request that reaches past that point fails with SECTORS_MISSING, and the mirror must then eject
  * the leg and require a full resync. The size is restored only when the leg is no longer trusted.
  * Otherwise the lost range would read as zeros without an error, and the mirror could not detect
  * the loss.
@@ -79,7 +79,7 @@ export class TruncationFaults {
   }
 
   /**
-   * Restores the leg's size if the leg has reported ENXIO, is idle, and is no longer recorded as in
+   * Restores the leg's size if the leg has reported SECTORS_MISSING, is idle, and is no longer recorded as in
    * sync.
    */
   private restoreSize(leg: number): void {

@@ -306,7 +306,7 @@ export class LegClient implements BlockDevice {
   }
 
   /**
-   * Sends the bio to the server. The bio fails with ENOTCONN if there is no connection, or if any
+   * Sends the bio to the server. The bio fails with DISCONNECTED if there is no connection, or if any
    * request on the connection times out.
    */
   submit(bio: Bio): void {
@@ -316,7 +316,7 @@ export class LegClient implements BlockDevice {
     const isSync = needsSync(bio);
     if (hasLostWrites && isSync) this.knownPowerCuts = server.powerCuts;
     if (connection === null || hasLostWrites) {
-      this.completeBio(bio, ERRNO.ENOTCONN);
+      this.completeBio(bio, ERRNO.DISCONNECTED);
       return;
     }
     const offset = bio.sector * SECTOR_SIZE;
@@ -327,7 +327,7 @@ export class LegClient implements BlockDevice {
     const timer = this.clock.after(TIMEOUT_MS, () => {
       if (this.connection !== connection) return;
       this.connection = null;
-      for (const pending of [...this.inFlightBios]) this.completeBio(pending, ERRNO.ENOTCONN);
+      for (const pending of [...this.inFlightBios]) this.completeBio(pending, ERRNO.DISCONNECTED);
     });
     const reply = (): void => {
       const readData = bio.op === REQ_OP.READ ? server.bytes.slice(offset, offset + length) : null;

@@ -280,11 +280,12 @@ export class RemoteSite {
       this.clock.schedule(1, () => this.crashServer(true, 50));
     }
     const { disk } = this.server;
-    if (bio.error === ERRNO.ENOTCONN || bio.error === ERRNO.ETIMEDOUT) this.mayMissNotice = true;
+    if (bio.error === ERRNO.DISCONNECTED || bio.error === ERRNO.TIMED_OUT)
+      this.mayMissNotice = true;
     if (bio.error !== ERRNO.OK && bio.sector >= disk.metadataStart) this.mayMissNotice = true;
     // Requests to a slow server time out even if this is the mirror's last leg. Record the timeout
     // as an injected fault, so that the checkers accept the resulting I/O error.
-    if (bio.error === ERRNO.ETIMEDOUT && disk.hasBeenSlow) disk.lastFaultStep = disk.getStep();
+    if (bio.error === ERRNO.TIMED_OUT && disk.hasBeenSlow) disk.lastFaultStep = disk.getStep();
   }
 
   /** Closes the connections gracefully. The daemon must have no request in flight. */

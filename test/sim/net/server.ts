@@ -6,6 +6,7 @@ import type { Prng } from '../../support/util/prng.ts';
 import { Bio } from '../../../core/block/bio.ts';
 import { REQ_FLAG, REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 import type { ServerInfo } from '../../../core/nbd/client-handshake.ts';
+import { toNbdError } from '../../../core/nbd/errno.ts';
 import { CHUNK, COMMAND, COMMAND_FLAG, NBD_ERROR } from '../../../core/nbd/proto.ts';
 import type { RequestHeader } from '../../../core/nbd/wire.ts';
 import {
@@ -242,7 +243,8 @@ export class ServerSession implements Endpoint {
    * random.
    */
   private reply(header: RequestHeader, errno: number, data: Uint8Array): void {
-    const error = errno === ERRNO.EOPNOTSUPP ? NBD_ERROR.ENOTSUP : errno;
+    const error =
+      errno === ERRNO.EOPNOTSUPP ? NBD_ERROR.ENOTSUP : toNbdError(errno, header.type, header.flags);
     const isRead = header.type === COMMAND.READ;
     const { isStructured } = this.server.info;
     const send = (bytes: Uint8Array): void => this.connection.toClient.send(bytes);

@@ -165,7 +165,7 @@ export const REGRESSIONS: Partial<Record<KindName, Readonly<Record<number, strin
   cut: {
     '84': 'I8: a leg whose truncation was detected by a write gets only a bitmap resync',
     '30003106':
-      'I8: a truncated leg that is ejected before its write fails with ENXIO gets only a bitmap resync',
+      'I8: a truncated leg that is ejected before its write fails with SECTORS_MISSING gets only a bitmap resync',
     '30015289': 'I8: like seed 30003106, with no region marked as out of sync',
   },
   'only-leg': {

@@ -158,9 +158,9 @@ export class Workload {
     });
   }
 
-  /** The mirror fails a read whose leg hangs with ETIMEDOUT, which the NBD server would retry. */
+  /** The mirror fails a read whose leg hangs with TIMED_OUT, which the NBD server would retry. */
   private checkErrno(op: ReqOp, errno: number): void {
-    if (errno === 0 || this.mayFail || (op === REQ_OP.READ && errno === ERRNO.ETIMEDOUT)) return;
+    if (errno === 0 || this.mayFail || (op === REQ_OP.READ && errno === ERRNO.TIMED_OUT)) return;
     throw new SimFailure('errors', `a ${opName(op)} failed with errno ${errno}`);
   }
 

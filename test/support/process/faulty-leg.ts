@@ -3,17 +3,24 @@
 // Importing this module registers a hook that removes all servers and mounts after each test.
 import { spawnSync } from 'node:child_process';
 import { existsSync, mkdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
-import { join } from 'node:path';
+import { basename, join } from 'node:path';
+import { crc32 } from 'node:zlib';
 
-import { runSync } from './run.ts';
+import { ERRNO } from '../../../core/base/errno.ts';
+import { DISK_ERRNO_NAMES } from '../disk-errnos.ts';
+import { SEED } from '../long-run.ts';
+import { ROOT } from '../root.ts';
+import { Prng } from '../util/prng.ts';
+import { createTempDir } from '../util/temp-dir.ts';
+import { runProgram, runSync } from './run.ts';
 import { pauseProcess } from './test-process.ts';
 import { pollUntil } from '../util/poll.ts';
 
-/** A file on which one kind of operation fails with EIO between `injectFault` and `clearFault`. */
+/** A file on which one kind of operation fails between `injectFault` and `clearFault`. */
 export interface FaultyLeg {
   readonly path: string;
-  /** `errno` replaces EIO, but only if the failing operation is the flush. */
-  injectFault(errno?: 'EIO' | 'ENOSPC'): void;
+  /** By default, the seed chooses the errno. */
+  injectFault(errno?: DiskErrnoName): void;
   clearFault(): void;
   /** Stops nbdkit with SIGSTOP, so that I/O on the file hangs until `resumeServer`. */
   pauseServer(): void;
@@ -22,6 +29,8 @@ export interface FaultyLeg {
   freeze(): void;
   thaw(): void;
 }
+
+type DiskErrnoName = (typeof DISK_ERRNO_NAMES)[number];
 
 const cleanups: (() => void)[] = [];
 
@@ -56,7 +65,7 @@ function buildNbdkitArgs(
     `pwrite=dd of=${file} bs=64K seek=$4 oflag=seek_bytes conv=notrunc status=none`,
     'can_write=exit 0',
     'can_flush=exit 0',
-    `flush=[ ! -e ${trigger} ] || { echo $(cat ${trigger}) broken >&2; exit 1; }`,
+    `flush=[ ! -e ${trigger} ] || { echo EIO broken >&2; exit 1; }`,
   ];
 }
 
@@ -85,13 +94,41 @@ export async function createFaultyLeg(
   const fuse = await mountExport(socket, mount, fusePid);
   return {
     path: fuse,
-    injectFault: (errno = 'EIO') => writeFileSync(trigger, errno),
+    injectFault: (errno) => {
+      setErrno(mount, errno);
+      writeFileSync(trigger, '');
+    },
     clearFault: () => rmSync(trigger, { force: true }),
     pauseServer: () => pauseProcess(readPidFile(pid)),
     resumeServer: () => process.kill(readPidFile(pid), 'SIGCONT'),
     freeze: () => pauseProcess(readPidFile(fusePid)),
     thaw: () => process.kill(readPidFile(fusePid), 'SIGCONT'),
   };
+}
+
+let errnoLibrary: string | undefined;
+
+function buildErrnoLibrary(): string {
+  const library = join(createTempDir(), 'disk-errno.so');
+  runProgram(
+    'gcc',
+    '-shared',
+    '-fPIC',
+    '-o',
+    library,
+    join(ROOT, 'test/support/process/disk-errno.c'),
+  );
+  return library;
+}
+
+/**
+ * Sets the errno with which the file in `mount` reports the export's EIO. The default depends on the seed, the
+ * test and the mount. It is neither ENOSPC, which means that the disk works, nor EAGAIN, which a retry absorbs.
+ */
+function setErrno(mount: string, name?: DiskErrnoName): void {
+  const prng = new Prng(SEED + crc32(`${expect.getState().currentTestName} ${basename(mount)[0]}`));
+  const failures = DISK_ERRNO_NAMES.filter((other) => other !== 'ENOSPC' && other !== 'EAGAIN');
+  writeFileSync(`${mount}.errno`, String(ERRNO[name ?? prng.pick(failures)]));
 }
 
 /**
@@ -106,8 +143,14 @@ export async function mountExport(
 ): Promise<string> {
   mkdirSync(mount);
   const fuse = join(mount, 'nbd');
+  setErrno(mount);
+  errnoLibrary ??= buildErrnoLibrary();
   // nbdfuse does not daemonize, so the shell runs it in the background. Unmounting makes it exit.
-  spawnSync('sh', ['-c', `nbdfuse -P ${fusePid} ${fuse} --unix ${socket} >/dev/null 2>&1 &`]);
+  const variables = `LD_PRELOAD=${errnoLibrary} DISK_ERRNO_FILE=${mount}.errno`;
+  spawnSync('sh', [
+    '-c',
+    `${variables} nbdfuse -P ${fusePid} ${fuse} --unix ${socket} >/dev/null 2>&1 &`,
+  ]);
   cleanups.push(() => spawnSync('fusermount3', ['-uz', mount]));
   await pollUntil(() => existsSync(fuse) && isNonEmpty(fusePid), {
     description: 'nbdfuse has mounted the leg',

@@ -8,7 +8,7 @@ import { setImmediate as turn } from 'node:timers/promises';
 
 import { DEFAULT_LIMITS } from '../../../core/block/limits.ts';
 import type { Export } from '../../../core/export/export.ts';
-import { UringDevice } from '../../../daemon/engine/uring/engine.ts';
+import { UringDevice, type UringDeviceOptions } from '../../../daemon/engine/uring/engine.ts';
 import { DataPlane } from '../../../daemon/engine/uring/event-loop.ts';
 import type { RingProfile } from '../../../daemon/engine/uring/setup.ts';
 import { eventfd } from '../../../daemon/host/data-path/syscall.ts';
@@ -60,7 +60,7 @@ export function createUringFile(
   plane: DataPlane,
   fd: number,
   bytes: number,
-  overrides: { readonly syncFds?: readonly number[] } = {},
+  overrides: Pick<UringDeviceOptions, 'syncFds' | 'uncachedFd'> = {},
 ): UringDevice {
   const info = { name: 'leg', sectors: bytes / 512, limits: DEFAULT_LIMITS, direct: false };
   return new UringDevice(plane.engine, { fd, storage: LOCAL_STORAGE, ...info, ...overrides });

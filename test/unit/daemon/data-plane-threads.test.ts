@@ -76,7 +76,7 @@ class Harness {
       fd,
       syncFds: [],
       direct: false,
-      verifiesDiscards: false,
+      uncachedFd: -1,
       sectors,
       limits: DEFAULT_LIMITS,
     };

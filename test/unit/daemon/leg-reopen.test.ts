@@ -60,9 +60,7 @@ it('syncs a reopened leg through its new descriptors, not its old ones', async (
    */
   const makeSpec = (openId: number, syncFds: readonly number[]): WorkerDeviceSpec => {
     const info = { direct: false, sectors: SECTORS, limits: DEFAULT_LIMITS, remote: null };
-    const legs = [
-      { path, openId, fd, syncFds, verifiesDiscards: false, storage: LOCAL_STORAGE, ...info },
-    ];
+    const legs = [{ path, openId, fd, syncFds, uncachedFd: -1, storage: LOCAL_STORAGE, ...info }];
     const definition = { ...FORWARDER.definition, spec: createLinearSpec(path, SECTORS) };
     return { ...FORWARDER, definition, legs };
   };

@@ -136,7 +136,7 @@ describe('a device that', () => {
       if (attempts > 1) return 0;
       bio.bufferRef?.pin();
       bio.bufferRef?.unpin();
-      return ERRNO.ETIMEDOUT;
+      return ERRNO.TIMED_OUT;
     };
     client.send(encodeRequest({ type: READ, cookie: 1, length: 4096 }));
     fixture.run();

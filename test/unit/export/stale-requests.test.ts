@@ -204,7 +204,7 @@ it('releases the range lock of a write that needs a new buffer after a device ti
     if (bufferRef !== undefined) return 0;
     bufferRef = bio.bufferRef;
     bufferRef?.pin();
-    return ERRNO.ETIMEDOUT;
+    return ERRNO.TIMED_OUT;
   };
   disk.stall();
   const [first, second] = [newClient(), newClient()];

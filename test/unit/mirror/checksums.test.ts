@@ -273,7 +273,7 @@ describe('a partial write', () => {
     for (const leg of fixture.legs) leg.overwriteAt(5 * 8 + 7, new Uint8Array(512).fill(9));
     expect(fixture.writeSectors(5 * 8, 1, 4)).toBe(0);
     fixture.advanceTime(BITMAP_CLEAN_MS);
-    expect(fixture.read(5)).toBe(ERRNO.EILSEQ);
+    expect(fixture.read(5)).toBe(ERRNO.BAD_CHECKSUM);
     fixture.write(5, 4);
     expect(fixture.read(5)).toBe(0);
   });

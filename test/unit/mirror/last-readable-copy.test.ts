@@ -84,11 +84,11 @@ describe('a leg that holds the last readable copy of a region (I10)', () => {
   // A remote leg returns these errors when its own timeout expires, when the export has shrunk, and
   // when a different export has taken its place.
   it.each([
-    ['stays in the mirror if a write times out', ERRNO.ETIMEDOUT, 'in-sync resyncing', 7],
-    ['is ejected if it has been truncated', ERRNO.ENXIO, 'in-sync failed', -ERRNO.EIO],
+    ['stays in the mirror if a write times out', ERRNO.TIMED_OUT, 'in-sync resyncing', 7],
+    ['is ejected if it has been truncated', ERRNO.SECTORS_MISSING, 'in-sync failed', -ERRNO.EIO],
     [
       'is ejected if it has been replaced by another device',
-      ERRNO.ESTALE,
+      ERRNO.REPLACED,
       'in-sync failed',
       -ERRNO.EIO,
     ],
@@ -99,7 +99,7 @@ describe('a leg that holds the last readable copy of a region (I10)', () => {
     expect(states()).toEqual(expected);
     expect(read(BAD_SECTOR)).toEqual(byte);
     expect(read(OTHER_SECTOR)).toBe(9);
-    expect(at(mirror.legs, 1).outOfSync.count).toBe(errno === ERRNO.ETIMEDOUT ? 1 : mirror.regions);
+    expect(at(mirror.legs, 1).outOfSync.count).toBe(errno === ERRNO.TIMED_OUT ? 1 : mirror.regions);
   });
 
   it('stays despite many read errors, because the other leg has an unreadable region too', () => {

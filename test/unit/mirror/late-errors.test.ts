@@ -26,7 +26,7 @@ it('marks the unanswered read of a remote leg as out of sync only at the re-add'
   submit(REQ_OP.READ, REGION_SECTORS);
   Object.assign(a, { remote: {} });
   ejectLegManually(mirror, leg);
-  complete(ERRNO.ETIMEDOUT);
+  complete(ERRNO.TIMED_OUT);
   expect(leg.outOfSync.count).toBe(0);
   reAddLeg(mirror, leg, a, true, () => undefined);
   expect(leg.outOfSync.test(1)).toBe(true);
@@ -90,7 +90,7 @@ it('reports no bad sector if a remote leg that is still in sync has not answered
   const complete = interceptNext(a, REQ_OP.READ);
   submit(REQ_OP.READ, REGION_SECTORS);
   Object.assign(a, { remote: {} });
-  complete(ERRNO.ETIMEDOUT);
+  complete(ERRNO.TIMED_OUT);
   Object.assign(a, { remote: undefined });
   advanceSeconds(5);
   expect(leg.health.errors.read).toBe(1);

@@ -47,7 +47,7 @@ it('reports a leg that times out, which is then ejected', () => {
 
 it('reports a disconnected leg, which is ejected because the leg to be removed still responds', () => {
   const fixture = startFaultyFixture();
-  fixture.b.fault = () => ERRNO.ENOTCONN;
+  fixture.b.fault = () => ERRNO.DISCONNECTED;
   expect(probe(fixture, 0)).toEqual([['leg1']]);
   expect(fixture.states()).toBe('in-sync failed');
 });

@@ -17,14 +17,14 @@ import {
 
 /**
  * Simulates a file that was truncated to `sectors`. The data beyond the new end is zeroed, and a
- * read beyond the end fails with ENXIO. A write beyond the end extends the file again, so that the
+ * read beyond the end fails with SECTORS_MISSING. A write beyond the end extends the file again, so that the
  * gap reads as zeros.
  */
 function truncate(device: MemoryDevice, sectors: number): void {
   let end = sectors;
   device.bytes.fill(0, end * 512);
   device.fault = ({ op, sector, sectors: count }) => {
-    if (op === REQ_OP.READ) return sector + count > end ? ERRNO.ENXIO : ERRNO.OK;
+    if (op === REQ_OP.READ) return sector + count > end ? ERRNO.SECTORS_MISSING : ERRNO.OK;
     end = Math.max(end, sector + count);
     return ERRNO.OK;
   };

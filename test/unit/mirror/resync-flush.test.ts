@@ -103,7 +103,7 @@ it('flushes the target fewer than three times in 10 seconds while clients write 
 
 it('keeps flushing a target that has timed out before, although clients write continuously', () => {
   const { fixture, mirror, advanceTime } = startSlowResync();
-  at(mirror.legs, 1).health.recordError('timeout', ERRNO.ETIMEDOUT);
+  at(mirror.legs, 1).health.recordError('timeout', ERRNO.TIMED_OUT);
   for (let i = 0; i < 1000; i += 1) {
     for (let write = 0; write < 4; write += 1) submitToMirror(mirror, REQ_OP.WRITE);
     advanceTime(10);
@@ -117,7 +117,7 @@ it('keeps all but the last few seconds of progress if the target leg fails', () 
   const slow = at(mirror.legs, 1);
   const remainingRegions = slow.outOfSync.count;
   expect(remainingRegions).toBeLessThan(REGIONS - 60);
-  mirror.legErrors.handleMetadataError(slow, ERRNO.ENOTCONN);
+  mirror.legErrors.handleMetadataError(slow, ERRNO.DISCONNECTED);
   expect(slow.outOfSync.count - remainingRegions).toBeLessThan(30);
 });
 

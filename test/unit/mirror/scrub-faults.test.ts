@@ -58,7 +58,7 @@ it('ejects a leg that has become a different export, instead of rewriting its bl
   replaced.submit = (bio) => {
     if (bio.op !== REQ_OP.READ) submit(bio);
     else {
-      bio.error = ERRNO.ESTALE;
+      bio.error = ERRNO.REPLACED;
       fixture.loop.defer(bio);
     }
   };

@@ -55,7 +55,7 @@ it('times out a read on a stalled leg early, and sends later reads to the other 
   advanceTime(200);
   // The stalled device may still write to the buffer, so the mirror cannot retry with that buffer.
   // The layer that submitted the read must retry with another one.
-  expect(pending.errno).toBe(ERRNO.ETIMEDOUT);
+  expect(pending.errno).toBe(ERRNO.TIMED_OUT);
   expect([read().errno, read().errno]).toEqual([0, 0]);
   expect(mirror.legs.map(({ state }) => state)).toEqual(['in-sync', 'in-sync']);
   expect(mirror.legs[0]?.inFlight).toBeGreaterThan(0);
@@ -95,7 +95,7 @@ it('prefers a slow leg to a stalled leg', () => {
   at(mirror.legs, 1).latency.markSlow();
   const pending = read();
   advanceTime(1100);
-  expect(pending.errno).toBe(ERRNO.ETIMEDOUT);
+  expect(pending.errno).toBe(ERRNO.TIMED_OUT);
   expect(read().errno).toBe(0);
 });
 
@@ -106,7 +106,7 @@ it('keeps a read waiting if both legs are stalled', () => {
   const requests = [read(), read()];
   advanceTime(3000);
   // The first read was timed out because the other leg was not yet known to be stalled.
-  expect(requests.map(({ errno }) => errno)).toEqual([ERRNO.ETIMEDOUT, -1]);
+  expect(requests.map(({ errno }) => errno)).toEqual([ERRNO.TIMED_OUT, -1]);
   a.release();
   b.release();
   advanceTime(10);

@@ -92,7 +92,7 @@ it('does not complete a client read successfully while a late read can still ove
   timeOutX();
   // The buffer is pinned, which means that a device may still write to it. The owner of the buffer
   // is expected to retry with another buffer.
-  expect(errno).toBe(ERRNO.ETIMEDOUT);
+  expect(errno).toBe(ERRNO.TIMED_OUT);
   expect(bio.bufferRef.isPinned).toBe(true);
   expect(upper.legs[0]?.state).toBe('in-sync');
   x.release();

@@ -120,7 +120,7 @@ it('returns data that stays stable if both legs fail a flush while the read is i
 it('treats a successful FUA write as failed on a leg that failed a FLUSH which is still pending', () => {
   const { a, b, mirror, submit, write, states } = startFaultyFixture();
   expect(write(0, 9)).toBe(0);
-  a.fault = ({ op }) => (op === REQ_OP.FLUSH ? ERRNO.ENOTCONN : ERRNO.OK);
+  a.fault = ({ op }) => (op === REQ_OP.FLUSH ? ERRNO.DISCONNECTED : ERRNO.OK);
   b.stall();
   const flush = submit(REQ_OP.FLUSH);
   a.fault = () => ERRNO.OK;

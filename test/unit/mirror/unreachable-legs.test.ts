@@ -1,4 +1,4 @@
-// Tests a mirror whose in-sync legs all become unreachable (ENOTCONN). Such legs still hold their
+// Tests a mirror whose in-sync legs all become unreachable (DISCONNECTED). Such legs still hold their
 // data, so the mirror keeps them and continues with whichever leg returns first.
 //
 // The fixture (faulty-fixture.ts) is a mirror of 32 regions on the in-memory legs `a` and `b`, in
@@ -17,12 +17,12 @@ import { runUntilIdle } from '../../support/fakes/manual-loop.ts';
 import type { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { REGION_SECTORS, startFaultyFixture } from './faulty-fixture.ts';
 
-/** Makes every bio on `device` fail with ENOTCONN. Returns a live count of those bios. */
+/** Makes every bio on `device` fail with DISCONNECTED. Returns a live count of those bios. */
 function disconnect(device: MemoryDevice): { attempts: number } {
   const count = { attempts: 0 };
   device.fault = () => {
     count.attempts += 1;
-    return ERRNO.ENOTCONN;
+    return ERRNO.DISCONNECTED;
   };
   return count;
 }
@@ -39,7 +39,7 @@ describe('a mirror whose legs are all unreachable', () => {
       expect(write(0, 8)).toBe(0);
       disconnect(a);
       disconnect(b);
-      for (let i = 0; i < 5; i += 1) expect(read(i * REGION_SECTORS)).toBe(-ERRNO.ENOTCONN);
+      for (let i = 0; i < 5; i += 1) expect(read(i * REGION_SECTORS)).toBe(-ERRNO.DISCONNECTED);
       expect(states()).toBe('in-sync in-sync');
       reconnect(at([a, b], returningLeg));
       expect([read(0), read(0)]).toEqual([8, 8]);
@@ -52,7 +52,7 @@ describe('a mirror whose legs are all unreachable', () => {
     const { a, b, mirror, write, flush } = startFaultyFixture();
     disconnect(a);
     disconnect(b);
-    expect(write(0, 8)).toBe(ERRNO.ENOTCONN);
+    expect(write(0, 8)).toBe(ERRNO.DISCONNECTED);
     expect(mirror.isBroken).toBe(true);
     reconnect(a);
     // The result is ignored, because this FLUSH may report the data loss from the failed write.
@@ -65,8 +65,8 @@ describe('a mirror whose legs are all unreachable', () => {
     expect(write(0, 8)).toBe(0);
     disconnect(a);
     disconnect(b);
-    expect(flush()).toBe(ERRNO.ENOTCONN);
-    expect(write(REGION_SECTORS, 9)).toBe(ERRNO.ENOTCONN);
+    expect(flush()).toBe(ERRNO.DISCONNECTED);
+    expect(write(REGION_SECTORS, 9)).toBe(ERRNO.DISCONNECTED);
     expect(read(0)).toBe(-ERRNO.EIO);
     advanceSeconds(1);
     reconnect(a);

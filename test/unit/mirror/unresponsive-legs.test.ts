@@ -13,12 +13,12 @@ import { REQ_OP } from '../../../core/block/op.ts';
 import type { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { startFaultyFixture } from './faulty-fixture.ts';
 
-const { ENOTCONN, ETIMEDOUT } = ERRNO;
+const { DISCONNECTED, TIMED_OUT } = ERRNO;
 const BUFFER = new Uint8Array(512);
 
 /**
  * Makes an in-memory device look like a remote leg. After `abort`, its stalled requests fail with
- * ETIMEDOUT and new requests fail with ENOTCONN.
+ * TIMED_OUT and new requests fail with DISCONNECTED.
  */
 class FakeRemote implements RemoteControl {
   isTimeoutDeferred = false;
@@ -32,8 +32,8 @@ class FakeRemote implements RemoteControl {
   }
 
   abort(): void {
-    this.device.failStalled(ETIMEDOUT);
-    this.device.fault = () => ENOTCONN;
+    this.device.failStalled(TIMED_OUT);
+    this.device.fault = () => DISCONNECTED;
   }
 }
 
@@ -99,7 +99,7 @@ it('keeps requests waiting while both legs hang, and completes them when the leg
 
 it('waits for a hung leg if the other leg is disconnected', () => {
   const { a, b, submit, advanceSeconds, states } = createFixture();
-  a.fault = () => ENOTCONN;
+  a.fault = () => DISCONNECTED;
   b.stall();
   const requests = [submit(REQ_OP.READ, 0, BUFFER), submit(REQ_OP.WRITE, 0, BUFFER)];
   advanceSeconds(600);
@@ -114,7 +114,7 @@ it('ejects and reports a hung or disconnected leg of an idle mirror, with no reg
   for (const isUnresponsive of [true, false]) {
     const { b, advanceSeconds, states, events, mirror } = createFixture();
     if (isUnresponsive) b.stall();
-    else b.fault = () => ENOTCONN;
+    else b.fault = () => DISCONNECTED;
     advanceSeconds(isUnresponsive ? 45 : 10);
     expect(states()).toEqual(['in-sync', 'failed']);
     const cause = isUnresponsive
@@ -127,8 +127,8 @@ it('ejects and reports a hung or disconnected leg of an idle mirror, with no reg
 
 it('reports both legs of an idle mirror if both are disconnected', () => {
   const { a, b, advanceSeconds, states, events, mirror } = createFixture();
-  a.fault = () => ENOTCONN;
-  b.fault = () => ENOTCONN;
+  a.fault = () => DISCONNECTED;
+  b.fault = () => DISCONNECTED;
   advanceSeconds(60);
   expect(states()).toEqual(['in-sync', 'in-sync']);
   expect(mirror.isBroken).toBe(true);

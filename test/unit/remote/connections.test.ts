@@ -5,8 +5,9 @@
 // RemoteFixture lets the test act as the NBD server. A closed connection is "fenced" once none of
 // its requests can take effect any more, and the test reports this with `fenced(N)`. `connectorCalls`
 // lists the device's unanswered requests to open or fence connection N, as "connect N" or "fence
-// N". Each `tick` is one second, and a request fails with ETIMEDOUT (110) after 8 seconds. An
+// N". Each `tick` is one second, and a request fails with TIMED_OUT after 8 seconds. An
 // undefined errno means that a request is still pending.
+import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { COMMAND, TRANSMISSION_FLAG } from '../../../core/nbd/proto.ts';
 import { findIncompatibleChange } from '../../../core/remote/capabilities.ts';
@@ -96,7 +97,7 @@ it('reconnects a device that has timed out without waiting for a flush', () => {
   const write = fixture.submit(REQ_OP.WRITE, 1, 1);
   reconnectWhenIdle(fixture.device, clock);
   fixture.tick(10);
-  expect(write.errno).toBe(110);
+  expect(write.errno).toBe(ERRNO.TIMED_OUT);
   expect(fixture.loggedErrors).toEqual(['no response within 8000 ms']);
   fixture.fenced(0);
   clock.advance(PAUSE_MS);

@@ -39,7 +39,7 @@ describe('a remote device', () => {
     const flush = fixture.submit(REQ_OP.FLUSH);
     fixture.run();
     expect(read.errno).toBe(0);
-    expect(flush.errno).toBe(ERRNO.ENOTCONN);
+    expect(flush.errno).toBe(ERRNO.DISCONNECTED);
     expect(fixture.transport().takeRequestTypes()).toEqual([]);
     const next = fixture.submit(REQ_OP.FLUSH);
     fixture.transport().reply(fixture.transport().takeRequest());
@@ -66,7 +66,7 @@ describe('a remote device', () => {
     expect(fixture.transport().takeRequestTypes()).toEqual([COMMAND.FLUSH, COMMAND.READ]);
     fixture.transport().link.onClosed('gone');
     fixture.run();
-    expect(read.errno).toBe(ERRNO.ENOTCONN);
+    expect(read.errno).toBe(ERRNO.DISCONNECTED);
     expect(fixture.device.isFailed).toBe(true);
   });
 
@@ -177,7 +177,7 @@ describe('a remote device', () => {
     expect(fixture.device.isFailed).toBe(false);
   });
 
-  it('fails overdue requests with ETIMEDOUT, and stays failed until all old connections are fenced', () => {
+  it('fails overdue requests with TIMED_OUT, and stays failed until all old connections are fenced', () => {
     const fixture = new RemoteFixture({}, 2);
     const write = fixture.submit(REQ_OP.WRITE, 0, 1);
     const read = fixture.submit(REQ_OP.READ, 8, 1);
@@ -185,14 +185,14 @@ describe('a remote device', () => {
     expect(write.errno).toBeUndefined();
     expect(read.errno).toBeUndefined();
     fixture.tick(1);
-    expect(write.errno).toBe(ERRNO.ETIMEDOUT);
-    expect(read.errno).toBe(ERRNO.ETIMEDOUT);
+    expect(write.errno).toBe(ERRNO.TIMED_OUT);
+    expect(read.errno).toBe(ERRNO.TIMED_OUT);
     expect(fixture.transports.map((wire) => wire?.isAbandoned)).toEqual([true, true]);
     fixture.fenced(0);
     fixture.connect(0);
     const early = fixture.submit(REQ_OP.READ, 0, 1);
     fixture.run();
-    expect(early.errno).toBe(ERRNO.ENOTCONN);
+    expect(early.errno).toBe(ERRNO.DISCONNECTED);
     expect(fixture.device.isFailed).toBe(true);
     fixture.fenced(1);
     expect(fixture.device.isFailed).toBe(false);
@@ -216,7 +216,7 @@ describe('a remote device', () => {
     expect(write.errno).toBeUndefined();
     fixture.device.abort('enough');
     fixture.run();
-    expect(write.errno).toBe(ERRNO.ETIMEDOUT);
+    expect(write.errno).toBe(ERRNO.TIMED_OUT);
   });
 
   it('times out after four timeouts even if the timeout is deferred', () => {
@@ -226,7 +226,7 @@ describe('a remote device', () => {
     fixture.tick(32);
     expect(read.errno).toBeUndefined();
     fixture.tick(1);
-    expect(read.errno).toBe(ERRNO.ETIMEDOUT);
+    expect(read.errno).toBe(ERRNO.TIMED_OUT);
   });
 
   it('times out requests that are waiting for a connection', () => {
@@ -235,12 +235,12 @@ describe('a remote device', () => {
     fixture.fenced(0);
     const read = fixture.submit(REQ_OP.READ, 0, 1);
     fixture.tick(9);
-    expect(read.errno).toBe(ERRNO.ETIMEDOUT);
+    expect(read.errno).toBe(ERRNO.TIMED_OUT);
   });
 
   it.each([
-    ['another server answers', false, ERRNO.ENOTCONN],
-    ['the export has been truncated', true, ERRNO.ESTALE],
+    ['another server answers', false, ERRNO.DISCONNECTED],
+    ['the export has been truncated', true, ERRNO.REPLACED],
   ])('fails permanently when %s', (reason, isTruncated, errno) => {
     const fixture = new RemoteFixture();
     fixture.device.rejectServer(reason, isTruncated);

@@ -3,7 +3,7 @@
 // connection. A mismatch makes the device stale. RemoteFixture lets the test act as the NBD server,
 // whose data is `content`.
 //
-// A stale device fails permanently with ESTALE. `fenced` reports that no request of a closed
+// A stale device fails permanently with REPLACED. `fenced` reports that no request of a closed
 // connection can take effect any more. `connectorCalls` lists the device's unanswered requests to
 // open or fence a connection. Each `tick` is one second, and the timeout is 8 seconds.
 // RemoteFixture takes these arguments: handshake overrides, the number of connections, whether to
@@ -101,14 +101,14 @@ describe('a remote device whose server comes back', () => {
     write(fixture, 40, flags);
     flush(fixture);
     fixture.content.fill(0);
-    expect(reconnectAndRead(fixture)).toBe(ERRNO.ESTALE);
+    expect(reconnectAndRead(fixture)).toBe(ERRNO.REPLACED);
     expect(fixture.device.isFailed).toBe(true);
     expect(fixture.device.isStale).toBe(true);
     // The device does not reconnect, and a failed FLUSH does not revive it.
     const late = fixture.submit(REQ_OP.FLUSH);
     fixture.fenced(0);
     fixture.run();
-    expect(late.errno).toBe(ERRNO.ESTALE);
+    expect(late.errno).toBe(ERRNO.REPLACED);
     expect(fixture.connectorCalls).toEqual([]);
     expect(fixture.device.isFailed).toBe(true);
   });
@@ -117,7 +117,7 @@ describe('a remote device whose server comes back', () => {
     const fixture = new RemoteFixture({ transmissionFlags: 0x1 });
     write(fixture, 40, REQ_FLAG.NONE);
     fixture.content.fill(0);
-    expect(reconnectAndRead(fixture)).toBe(ERRNO.ESTALE);
+    expect(reconnectAndRead(fixture)).toBe(ERRNO.REPLACED);
   });
 
   it('accepts a server that lost only unflushed data, after failing one FLUSH', () => {
@@ -126,10 +126,10 @@ describe('a remote device whose server comes back', () => {
     const flushed = fixture.content.slice();
     write(fixture, 41, REQ_FLAG.NONE);
     fixture.content.set(flushed);
-    expect(reconnectAndRead(fixture)).toBe(ERRNO.ENOTCONN);
+    expect(reconnectAndRead(fixture)).toBe(ERRNO.DISCONNECTED);
     const flush = fixture.submit(REQ_OP.FLUSH);
     fixture.run();
-    expect(flush.errno).toBe(ERRNO.ENOTCONN);
+    expect(flush.errno).toBe(ERRNO.DISCONNECTED);
     expect(fixture.device.isFailed).toBe(false);
   });
 
@@ -138,7 +138,7 @@ describe('a remote device whose server comes back', () => {
     write(fixture, 40);
     write(fixture, 41, REQ_FLAG.NONE);
     fixture.content.fill(0);
-    expect(reconnectAndRead(fixture)).toBe(ERRNO.ENOTCONN);
+    expect(reconnectAndRead(fixture)).toBe(ERRNO.DISCONNECTED);
     expect(fixture.device.isStale).toBe(true);
     expect(fixture.loggedErrors.at(-1)).toBe(
       'the export no longer has data that it acknowledged as flushed (the server or its contents were replaced)',
@@ -152,7 +152,7 @@ describe('a remote device whose server comes back', () => {
     write(fixture, 300, REQ_FLAG.NONE);
     flush(fixture);
     fixture.content.set(older);
-    expect(reconnectAndRead(fixture)).toBe(ERRNO.ESTALE);
+    expect(reconnectAndRead(fixture)).toBe(ERRNO.REPLACED);
   });
 
   it('rejects a server on which zeroed data has reappeared', () => {
@@ -163,13 +163,13 @@ describe('a remote device whose server comes back', () => {
     fixture.transport().reply(fixture.transport().takeRequest());
     fixture.run();
     fixture.content.set(older);
-    expect(reconnectAndRead(fixture)).toBe(ERRNO.ESTALE);
+    expect(reconnectAndRead(fixture)).toBe(ERRNO.REPLACED);
   });
 
   it('rejects a server whose initial contents have changed, even without any writes', () => {
     const fixture = new RemoteFixture({}, 1, true, (content) => content.fill(3, 0, 4096));
     fixture.content.fill(0);
-    expect(reconnectAndRead(fixture)).toBe(ERRNO.ESTALE);
+    expect(reconnectAndRead(fixture)).toBe(ERRNO.REPLACED);
   });
 
   it('accepts either the old or the new data of a write in flight', () => {

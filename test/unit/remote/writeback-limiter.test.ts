@@ -66,7 +66,7 @@ describe('the writeback limiter', () => {
     const throttled = fixture.submit(REQ_OP.WRITE, 0, 1);
     expect(throttled.errno).toBeUndefined();
     fixture.tick(9);
-    expect(throttled.errno).toBe(ERRNO.ETIMEDOUT);
+    expect(throttled.errno).toBe(ERRNO.TIMED_OUT);
     expect(fixture.device.isFailed).toBe(true);
   });
 });

@@ -336,7 +336,7 @@ describe('a mirror that abandons several reads in a row', () => {
       if (op !== REQ_OP.READ || remaining === 0) return 0;
       remaining -= 1;
       bufferRef?.pin();
-      return ERRNO.ETIMEDOUT;
+      return ERRNO.TIMED_OUT;
     };
   }
 

@@ -133,7 +133,21 @@ describe('transfers', () => {
     });
   });
 
-  it('fail with ENXIO for a READ past the end of a truncated file', async () => {
+  it('read past the cache in the background, and do not let the cache hide a medium error', async () => {
+    const device = await openNew();
+    const bytes = new Uint8Array(4096).fill(1);
+    expect(await submitBio(device, REQ_OP.WRITE, { bytes })).toBe(0);
+    calls.read = (fd, ...args) => {
+      if (fd !== device.fd) setImmediate(args.at(-1) as AnyCall, { errno: -ERRNO.ENODATA });
+      else real.read(fd, ...args);
+    };
+    const flags = REQ_FLAG.BACKGROUND;
+    expect(await submitBio(device, REQ_OP.READ, { flags, bytes })).toBe(ERRNO.ENODATA);
+    expect(await submitBio(device, REQ_OP.READ, { bytes })).toBe(0);
+    await device.close();
+  });
+
+  it('fail with SECTORS_MISSING for a READ past the end of a truncated file', async () => {
     const device = await openNew();
     fs.truncateSync(device.name, 4096);
     const harness = new DeviceHarness(device);
@@ -144,7 +158,7 @@ describe('transfers', () => {
       bytes,
     });
     const across = { op: REQ_OP.READ, sector: 4, sectors: 8, bytes };
-    await harness.expectErrno(ERRNO.ENXIO, 'a READ across the new end', across);
+    await harness.expectErrno(ERRNO.SECTORS_MISSING, 'a READ across the new end', across);
     await device.close();
   });
 
@@ -229,6 +243,15 @@ describe('syncs', () => {
     expect([3, 4, 5, 6, 7].map((sector) => contents[sector * 512])).toEqual([1, 0, 1, 0, 1]);
     syncs[0]?.(null);
     await harness.drain();
+    await device.close();
+  });
+
+  it('fail after a metadata write has reported a medium error, which may concern other data', async () => {
+    const device = await openNew();
+    calls.write = (...args) => setImmediate(args.at(-1) as AnyCall, { errno: -ERRNO.ENODATA });
+    const fields = { flags: REQ_FLAG.FUA | REQ_FLAG.META, bytes: new Uint8Array(512) };
+    expect(await submitBio(device, REQ_OP.WRITE, fields)).toBe(ERRNO.ENODATA);
+    expect(await submitBio(device, REQ_OP.FLUSH)).toBe(toSyncError(ERRNO.ENODATA));
     await device.close();
   });
 

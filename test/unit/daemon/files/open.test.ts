@@ -5,6 +5,7 @@
 
 import fs from 'node:fs';
 import { join } from 'node:path';
+import { ERRNO } from '../../../../core/base/errno.ts';
 import { openFileDevice, type OpenFileOptions } from '../../../../daemon/host/files/open-file.ts';
 import { deleteLegPath, openLegPath } from '../../../../daemon/host/files/leg-path.ts';
 import { OpenError } from '../../../../daemon/host/files/open-error.ts';
@@ -160,6 +161,16 @@ describe('openFileDevice', () => {
     };
     await (await openFileDevice(path, { ...WRITE, syscalls: { ...calls, flockAsync } })).close();
     expect(lockFailures).toBe(1);
+  });
+
+  it('takes a shared lock for reading, which is all that NFS allows, and still excludes writers', async () => {
+    const path = makeFile('read');
+    const device = await openFileDevice(path, { ...WRITE, readOnly: true });
+    const fd = fs.openSync(path, 'r+');
+    const tryLock = (operation: number): number => systemCalls().flock(fd, operation | LOCK.NB);
+    expect([tryLock(LOCK.EX), tryLock(LOCK.SH)]).toEqual([ERRNO.EAGAIN, ERRNO.OK]);
+    fs.closeSync(fd);
+    await device.close();
   });
 
   it('refuses a file that it already has open, under any name', async () => {

@@ -13,6 +13,7 @@ import {
 } from 'node:fs';
 import { join } from 'node:path';
 
+import { ERRNO } from '../../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../../core/block/op.ts';
 import { allocateAligned } from '../../../../daemon/host/os/aligned-memory.ts';
 import { systemCalls } from '../../../../daemon/host/os/syscalls.ts';
@@ -44,7 +45,10 @@ async function readUncachedFile(flags: number, bytes: Uint8Array): Promise<strin
   const path = join(dir, 'leg');
   const content = randomBytes(FILE_BYTES);
   writeFileSync(path, content, { flush: true });
-  const [fd, syncFd] = [openSync(path, 'r+'), openSync(path, 'r+')];
+  const [fd, syncFd] = [
+    openSync(path, 'r+'),
+    openSync(path, constants.O_RDWR | constants.O_DIRECT),
+  ];
   const { plane, stop } = startPollingPlane();
   const reads: string[] = [];
   interceptRing(plane, (_op, opcode, readFd) => {
@@ -54,7 +58,7 @@ async function readUncachedFile(flags: number, bytes: Uint8Array): Promise<strin
   });
   try {
     await systemCalls().evictFromCache(fd);
-    const device = createUringFile(plane, fd, FILE_BYTES, { syncFds: [syncFd] });
+    const device = createUringFile(plane, fd, FILE_BYTES, { uncachedFd: syncFd });
     expect(await submitBio(device, REQ_OP.READ, { flags, bytes })).toBe(0);
     expect(content.equals(bytes)).toBe(true);
     return reads;
@@ -81,4 +85,19 @@ it('does not cache the data of a background read', async () => {
 it('repeats a background read through the cache if O_DIRECT rejects its alignment', async () => {
   const unaligned = allocateAligned(FILE_BYTES + 1).subarray(1);
   expect(await readUncachedFile(REQ_FLAG.BACKGROUND, unaligned)).toEqual(['direct', 'cached']);
+});
+
+it('does not let the cache hide an error other than EIO', async () => {
+  // Reading a directory fails with EISDIR, which stands for the ENODATA of a bad sector.
+  const [fd, uncachedFd] = [openSync(process.execPath, 'r'), openSync(ROOT, 'r')];
+  const { plane, stop } = startPollingPlane();
+  try {
+    const device = createUringFile(plane, fd, FILE_BYTES, { uncachedFd });
+    const fields = { flags: REQ_FLAG.BACKGROUND, bytes: allocateAligned(FILE_BYTES) };
+    expect(await submitBio(device, REQ_OP.READ, fields)).toBe(ERRNO.EISDIR);
+  } finally {
+    await stop();
+    closeSync(fd);
+    closeSync(uncachedFd);
+  }
 });

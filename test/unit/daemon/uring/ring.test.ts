@@ -55,6 +55,22 @@ it('does not treat a failed operation as successful while the completion queue i
   ring.close();
 });
 
+it('overwrites no entry of a full queue after io_uring_enter has failed with EAGAIN', () => {
+  const ring = new IoUring(8);
+  // After EAGAIN, `enter` returns without having submitted anything.
+  const enter = ring.enter.bind(ring);
+  ring.enter = () => void (ring.enter = enter);
+  const ops = Array.from({ length: 9 }, () => new TestOp());
+  for (const op of ops) {
+    ring.register(op);
+    ring.prepare(op, IORING_OP.NOP, -1, 0, 0, 0, 0);
+  }
+  enter(0);
+  ring.reap();
+  expect(ops.map(({ result }) => result)).toEqual(ops.map(() => 0));
+  ring.close();
+});
+
 describe('with a frozen filesystem', () => {
   needs('FUSE');
 
