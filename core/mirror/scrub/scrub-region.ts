@@ -330,7 +330,7 @@ export class RegionScrubber
    *
    * The chunk is read again if the region became inconsistent during the reads, or if a leg failed
    * or went out of sync during that time. After a read error, the chunk is halved until the error
-   * is confined to one block. If all legs are unreachable, the region ends as `unreadable`.
+   * is confined to one block, or the chunk can be rewritten as a whole. If all legs are unreachable, the region ends as `unreadable`.
    */
   onLegsRead(): void {
     this.rememberSlowErrors();
@@ -386,12 +386,17 @@ export class RegionScrubber
       if (!leg.isActive) this.mirror.legErrors.rewriteAfterReAdd(leg, sector, sectors, errno);
   }
 
-  /** Returns true if all errors were slow, and another leg has supplied the chunk. */
+  /**
+   * Returns true if another leg has supplied the chunk, and either all errors were slow or the chunk is down to
+   * 4 KiB. A smaller write could fail, because a 512e disk or the page cache must first read the rest of the
+   * bad block (`__block_write_begin_int`).
+   */
   private mayRewriteChunk(): boolean {
     const { legs, errors, knownErrors, sector, sectors } = this.comparison;
     if (!this.canWrite || this.mirror.badBlocks.overlaps(sector, sectors)) return false;
     const failed = legs.filter((_, legIndex) => errors[legIndex] !== ERRNO.OK);
-    return failed.length < legs.length && failed.every((leg) => knownErrors.has(leg));
+    if (failed.length === legs.length) return false;
+    return sectors <= CHECKSUM_BLOCK_SECTORS || failed.every((leg) => knownErrors.has(leg));
   }
 
   /** Where the readable legs fail their checksums, the unreadable leg may hold the only good copy. */

@@ -33,11 +33,11 @@ function scrub(fixture: MirrorFixture): void {
 }
 
 describe.each(DISK_ERRNO_NAMES)('%s from a disk', (name) => {
-  it('makes a scrub rewrite the block, without a report of corruption', () => {
+  it('makes a scrub rewrite the whole 4 KiB block, without a report of corruption', () => {
     const fixture = createFixture();
     injectFault(at(fixture.legs, 0), REQ_OP.READ, ERRNO[name]);
     scrub(fixture);
-    expect(fixture.countDataSectors(0, REQ_OP.WRITE)).toBe(1);
+    expect(fixture.countDataSectors(0, REQ_OP.WRITE)).toBe(REGION_SECTORS);
     for (let i = 0; i < 2; i += 1) expect(fixture.read(REGION)).toBe(0);
     expect(at(fixture.mirror.legs, 0).needsScrub).toBe(false);
   });
