@@ -27,7 +27,7 @@ export function checkPlatform(): void {
   if (Number.parseInt(versions.node, 10) < 26) {
     throw new ControlError(
       'unsupported',
-      `Node.js 26 or later is required, but ${execPath} is version ${versions.node}. Install a newer Node.js`,
+      `Node.js 26 is required, but ${execPath} is version ${versions.node}. Install Node.js 26`,
     );
   }
   if (!WebAssembly.validate(Buffer.from(SIMD_MODULE_HEX, 'hex'))) {

@@ -17,7 +17,7 @@ function override(object: string, property: string, value: string): string {
 const PLATFORMS = [
   ['32-bit ARM', override('process', 'arch', 'arm'), /only 64-bit Linux .* on arm\./],
   ['RISC-V', override('process', 'arch', 'riscv64'), /x86-64 or arm64 .* on riscv64\./],
-  ['Node.js 24', override('process.versions', 'node', '24.21.0'), /26 or later .* 24\.21/],
+  ['Node.js 24', override('process.versions', 'node', '24.21.0'), /26 is required.* 24\.21/],
   ...(process.arch === 'x64'
     ? [['a CPU without SSE4.1', '--no-enable-sse4-1', /lacks SSE4\.1, .* x86-64-v2/] as const]
     : []),
