@@ -1,9 +1,10 @@
 /*
  * Reads and writes the label, which fills the first MiB of a disk (../format.md).
  *
- * The label keeps other programs from finding a filesystem on the disk, and its protective MBR tells them
- * that the disk is in use. Everything else in the label is zeros, apart from two copies of a record. Any
- * program that reuses the disk writes something there, which shows that the disk is no longer ours.
+ * The label keeps other programs from finding a filesystem on the disk. Its protective MBR shows blkid, wipefs
+ * and sfdisk that the disk is in use, but parted and sgdisk take a disk without a GPT behind that MBR for blank.
+ * Everything else in the label is zeros, apart from two copies of a record. Any program that reuses the disk
+ * writes something there, which shows that the disk is no longer ours.
  *
  * The label never decides where the data of a leg starts, because a client can write a label into the data
  * of a plain leg. The superblock decides that.
