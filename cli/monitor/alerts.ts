@@ -8,15 +8,12 @@
  * Lasting conditions are reported again every day, because any single alert can get lost on its way.
  */
 import { setTimeout as sleep } from 'node:timers/promises';
-import { assert } from '../../core/base/assert.ts';
-import { escapeControlChars } from '../../core/base/control-chars.ts';
 import { sortWorstFirst } from '../../core/control/conditions.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { findEventType } from '../../core/control/events.ts';
 import { classifyHealth } from '../../core/control/redundancy.ts';
 import type { Condition, DeviceStatus, EventStatus, Health } from '../../core/control/status.ts';
 import type { CommandContext } from '../client/context.ts';
-import { formatMessage } from '../format/commands.ts';
 import { formatHealth } from '../format/health.ts';
 import { formatDate } from '../format/text.ts';
 import { MonitorState } from './state.ts';
@@ -275,19 +272,6 @@ function eventToNews({ kind, device, leg, message, time }: EventStatus, isOld: b
 /** Returns a subject or a message of the alert, after its health and the `sender`. */
 export function prefixText({ health }: Alert, sender: string, text: string): string {
   return `${health}: ${sender}: ${text}`;
-}
-
-/**
- * Returns one mail, including headers, for a batch of alerts. The alert with the worst health supplies the
- * subject, and the body has each distinct message. Control characters are escaped, so that no text can add a header.
- */
-export function formatMail(alerts: readonly Alert[], address: string, sender: string): string {
-  const [worst] = sortWorstFirst(alerts);
-  assert(worst !== undefined, 'a mail without alerts');
-  const subject = prefixText(worst, sender, worst.subject);
-  const body = [...new Set(alerts.map(({ message }) => message))].flatMap(formatMessage);
-  const mail = [`To: ${address}`, `Subject: ${subject}`, '', `${sender}:`, ...body];
-  return mail.map((line) => `${escapeControlChars(line)}\n`).join('');
 }
 
 /**

@@ -5,7 +5,8 @@
  */
 import { hostname } from 'node:os';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { formatMail, prefixText, type Alert } from './alerts.ts';
+import { prefixText, type Alert } from './alerts.ts';
+import { formatMail } from './mail.ts';
 import { runProgram } from '../../daemon/host/os/programs.ts';
 
 /** Makes one attempt to send a message. Resolves to null on success, or to the reason for the failure. */

@@ -7,8 +7,8 @@ import { chmodSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { createServer } from 'node:http';
 import type { AddressInfo } from 'node:net';
 
-import { followAlerts, formatMail } from '../../cli/monitor/alerts.ts';
-import type { Alert } from '../../cli/monitor/alerts.ts';
+import { followAlerts, type Alert } from '../../cli/monitor/alerts.ts';
+import { formatMail } from '../../cli/monitor/mail.ts';
 import { MonitorState } from '../../cli/monitor/state.ts';
 import { call } from '../../cli/client/connection.ts';
 import {
