@@ -5,9 +5,12 @@
  */
 import { hostname } from 'node:os';
 import { setTimeout as sleep } from 'node:timers/promises';
+import { setDefaultCACertificates } from 'node:tls';
 import { prefixText, type Alert } from './alerts.ts';
 import { formatMail } from './mail.ts';
+import { listAuthorities } from '../../daemon/host/os/authorities.ts';
 import { runProgram } from '../../daemon/host/os/programs.ts';
+import { describeRedirect } from '../../daemon/host/os/redirect.ts';
 
 /** Makes one attempt to send a message. Resolves to null on success, or to the reason for the failure. */
 type Delivery = () => Promise<string | null>;
@@ -130,6 +133,8 @@ export function createProgramChannel(program: string): Channel {
  * `url`, because its path and query usually contain an access token.
  */
 export function createWebhookChannel(url: URL): Channel {
+  // fetch() has no option for the authorities.
+  setDefaultCACertificates(listAuthorities());
   return new Channel(`the webhook at ${url.origin}`, (batch) =>
     batch.map((alert) => () => postWebhook(url, alert)),
   );
@@ -165,7 +170,7 @@ async function deliverToProgram(
 
 /**
  * Posts the alert as JSON. Resolves to null on a 2xx response, and otherwise to the reason for the
- * failure. The reason consists of codes only, because the message of an exception or of the server
+ * failure. The reason never quotes the message of an exception or of the server, because that
  * could repeat the URL. The text is repeated in a `content` field, because Discord expects that name.
  */
 async function postWebhook(url: URL, alert: Alert): Promise<string | null> {
@@ -173,13 +178,18 @@ async function postWebhook(url: URL, alert: Alert): Promise<string | null> {
   try {
     const response = await fetch(url, {
       method: 'POST',
+      redirect: 'manual',
       // Disable keep-alive, because a delivery fails if the server has just closed the idle connection.
       headers: { 'content-type': 'application/json', connection: 'close' },
       body: JSON.stringify({ ...payload, content: payload.text }),
       signal: AbortSignal.timeout(SEND_TIMEOUT_MS),
     });
     await response.body?.cancel();
-    return response.ok ? null : `HTTP status ${response.status}`;
+    if (response.ok) return null;
+    const redirect = describeRedirect(url, response.status, response.headers.get('location'));
+    return redirect === null
+      ? `HTTP status ${response.status}`
+      : `${redirect}. Configure the final URL`;
   } catch (error) {
     const { name, cause } = error as { name: string; cause?: { code?: string } };
     if (name === 'TimeoutError') return `no response within ${SEND_TIMEOUT_MS / 1000} seconds`;

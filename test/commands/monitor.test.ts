@@ -160,6 +160,23 @@ it('runs a program and posts JSON to a webhook, and reports a failed delivery', 
   );
 });
 
+it.each([
+  [301, '/SECRET/', /status 301 redirects to another path at http:\/\/127.0.0.1:\d+, /],
+  [307, 'https://SECRET:SECRET@127.0.0.1:1/SECRET?SECRET', /redirects to https:\/\/127.0.0.1:1, /],
+  [302, 'mailto:SECRET', /redirects to an invalid location, /],
+])('fails if a webhook answers %d with the location %s', async (status, location, reason) => {
+  const server = createServer((request, response) => {
+    response.writeHead(request.url === '/SECRET' ? status : 200, { location }).end();
+  });
+  await once(server.listen(0, '127.0.0.1'), 'listening');
+  const { port } = server.address() as AddressInfo;
+  const { code, stderr } = await dmio(`monitor --test --webhook http://127.0.0.1:${port}/SECRET`);
+  server.close();
+  expect(code).toBe(1);
+  expect(stderr).toMatch(reason);
+  expect(stderr).not.toContain('SECRET');
+});
+
 it('does not claim to have sent a test alert when no destination is given', async () => {
   writeFileSync('dmiod.toml', '[alerts]\nmail = []');
   expect(await ok('monitor --test --config dmiod.toml')).toMatch(/^No test alert was sent: /);

@@ -24,7 +24,7 @@ export interface ClientTlsConfig {
   readonly cert: string | null;
   readonly key: string | null;
   /**
-   * The trusted certificate authorities. Null selects Node's default authorities, except that no
+   * The trusted certificate authorities. Null selects those of `listAuthorities`, except that no
    * authority is trusted when `psk` is set.
    */
   readonly ca: string | null;

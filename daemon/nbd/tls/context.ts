@@ -2,9 +2,8 @@
  * Parses certificates, keys and revocation lists into an SSL_CTX, which all connections with those
  * credentials share. A revocation list can have megabytes, so no connection may cause it to be parsed.
  */
-import { getCACertificates } from 'node:tls';
-
 import { OPENSSL, openssl, type Pointer } from '../../host/data-path/openssl.ts';
+import { listAuthorities } from '../../host/os/authorities.ts';
 import { NO_CERTIFICATES, SECURITY_LEVEL, tlsConfigError, type Pems } from './credentials.ts';
 import { takeError } from './session.ts';
 import { readCertificateValidity, readCrlValidity, type Validity } from './x509.ts';
@@ -84,10 +83,10 @@ export function check(result: number): void {
   if (result !== 1) throw tlsConfigError(`cannot set up TLS: ${takeError()}`);
 }
 
-/** Returns the authorities that Node.js trusts. */
+/** Returns the authorities for a leg whose URI names none. */
 export function getDefaultStore(): Pointer<'X509_STORE'> | null {
   if (defaultStore !== null) return defaultStore;
-  const pems = getCACertificates();
+  const pems = listAuthorities();
   const store = openssl().X509_STORE_new();
   forEachPem(pems.join('\n'), 'X509', (x509) => openssl().X509_STORE_add_cert(store, x509));
   defaultStore = store;

@@ -55,8 +55,11 @@ const LAYERS: Readonly<Record<string, LayerRule>> = {
 const KOFFI_DIRS = ['daemon/host/os/', 'daemon/host/data-path/', 'test/'];
 /** The modules of daemon/ that cli/ and kubernetes/ may import too. They import only Node.js and core/base. */
 const SHARED_MODULES = [
+  'daemon/host/os/authorities.ts',
   'daemon/host/os/mounts.ts',
   'daemon/host/os/programs.ts',
+  'daemon/host/os/redirect.ts',
+  'daemon/host/os/space.ts',
   'daemon/host/os/try-read.ts',
   'daemon/state/atomic-file.ts',
 ];
