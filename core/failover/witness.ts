@@ -37,8 +37,10 @@ export interface StoredKey {
 
 /** One etcd process. */
 export interface WitnessMember {
-  /** Changes whenever the process restarts. */
+  /** Changes whenever the process restarts, and when the clock of its machine is set. */
   readonly run: string;
+  /** The values of `run` that this host knows the same process to have had before. */
+  readonly formerRuns: readonly string[];
   /** Reads a key linearizably. */
   read(key: string): Promise<StoredKey>;
   /**
@@ -46,7 +48,7 @@ export interface WitnessMember {
    * Returns the new version, or null if the comparison has failed.
    */
   swap(key: string, version: number, value: string | null): Promise<number | null>;
-  /** Rejects unless the process still has `run`, according to a request that starts after this call. */
+  /** Rejects unless the same process is still running, according to a request that starts after this call. */
   verifyRun(): Promise<void>;
 }
 
@@ -272,7 +274,7 @@ export class VolumeWitness {
     const { node } = this.ports;
     if (record === null) return 'it has no record of the volume';
     if (isOldCopy(reading)) return 'its record of the volume may be an old copy';
-    if (!record.witnessRuns.includes(member.run))
+    if (!namesMember(record, member))
       return 'it has restarted since the hosts last agreed, perhaps from a backup';
     if (Object.keys(record.hostRuns).length === 0)
       return `dmiod on ${record.primary} was stopped while clients there were using the volume`;
@@ -357,7 +359,7 @@ export class VolumeWitness {
   private async readFromAnyMember(): Promise<Reading> {
     const members = this.ports.listMembers();
     const first = await this.readFrom(members);
-    const named = members.filter(({ run }) => first.record?.witnessRuns.includes(run));
+    const named = members.filter((member) => namesMember(first.record, member));
     return named.length === 0 || named.includes(first.member) ? first : this.readFrom(named);
   }
 
@@ -387,6 +389,10 @@ export class VolumeWitness {
     if (isWritten) this.seenSerial = Math.max(this.seenSerial, serial);
     return isWritten;
   }
+}
+
+function namesMember(record: WitnessRecord | null, { run, formerRuns }: WitnessMember): boolean {
+  return [run, ...formerRuns].some((name) => record?.witnessRuns.includes(name));
 }
 
 function isOldCopy({ stored, record, isSuperseded }: Reading): boolean {

@@ -5,13 +5,15 @@ import type { LookupAddress } from 'node:dns';
 import { Agent as HttpAgent, request, type IncomingMessage } from 'node:http';
 import { Agent as HttpsAgent } from 'node:https';
 import type { LookupFunction } from 'node:net';
-import { createSecureContext, getCACertificates, type SecureContext } from 'node:tls';
+import { createSecureContext, type SecureContext } from 'node:tls';
 import { gunzipSync } from 'node:zlib';
 import * as z from 'zod';
 
 import { ignore, isOperationalError } from '../../core/base/expected-errors.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { parseJson } from '../../core/control/reply.ts';
+import { listAuthorities } from '../host/os/authorities.ts';
+import { describeRedirect } from '../host/os/redirect.ts';
 import { describeError, getErrorCode } from '../host/os/system-error.ts';
 import type { WitnessConfig } from '../nbd/remote/peers.ts';
 import { readCredentialFile, readKeyFile, SECURITY_LEVEL } from '../nbd/tls/credentials.ts';
@@ -50,6 +52,12 @@ export class WitnessError extends ControlError {
   }
 }
 
+interface Reply {
+  readonly text: string;
+  /** The server's clock according to the Date header, which is rounded down to a second. NaN without that header. */
+  readonly dateMs: number;
+}
+
 /** The connections to one URL, with the certificates as they were at its creation. */
 export class Endpoint {
   private readonly url: string;
@@ -73,10 +81,10 @@ export class Endpoint {
   }
 
   /**
-   * Sends a GET, or a POST if there is a `body`, exactly once. Returns the body of a successful reply.
+   * Sends a GET, or a POST if there is a `body`, exactly once. Returns a successful reply.
    * @throws WitnessError
    */
-  async request(path: string, body?: string): Promise<string> {
+  async request(path: string, body?: string): Promise<Reply> {
     const signal = AbortSignal.timeout(TIMEOUT_MS);
     let reply: IncomingMessage;
     let text: string;
@@ -96,8 +104,11 @@ export class Endpoint {
       if (signal.aborted) throw this.error('unreachable', `no reply in ${TIMEOUT_MS / 1000} s`);
       throw this.error(...classifyError(error));
     }
-    if (reply.statusCode === 200) return text;
-    throw this.error(...classifyReply(path, reply.statusCode ?? 0, text));
+    if (reply.statusCode === 200) return { text, dateMs: Date.parse(reply.headers.date ?? '') };
+    const status = reply.statusCode ?? 0;
+    const redirect = describeRedirect(this.url, status, reply.headers.location);
+    if (redirect !== null) throw this.error('not-etcd', redirect);
+    throw this.error(...classifyReply(path, status, text));
   }
 }
 
@@ -129,14 +140,19 @@ function classifyError(error: unknown): [Failure, string] {
   return ['unreachable', describeError(error)];
 }
 
-const errorReply = z.object({ message: z.string() });
+const errorReply = z.object({ message: z.string(), code: z.int().optional() });
+/** The gRPC status codes in the gateway's errors. */
+const GRPC = { CANCELLED: 1, FAILED_PRECONDITION: 9 } as const;
 
 function classifyReply(path: string, status: number, text: string): [Failure, string] {
-  const message = errorReply.safeParse(parseJson(text)).data?.message ?? text.trim();
+  const { message = text.trim(), code } = errorReply.safeParse(parseJson(text)).data ?? {};
   const cause = `${path} returned HTTP ${status} (${message.slice(0, 200)})`;
   // The gateway uses 408 for a timeout, and 429 for the NOSPACE alarm.
   if (status >= 500 || status === 408 || status === 429) return ['unhealthy', cause];
-  // The requests are always well-formed, so a 400 from the gateway means that it wants a user name.
+  // etcd 3.6 answers a canceled request with 499, and a member that is still a learner with 400
+  // (api/v3rpc/rpctypes/error.go, and `HTTPStatusFromCode` of grpc-gateway 2). Both states pass.
+  if (code === GRPC.CANCELLED || code === GRPC.FAILED_PRECONDITION) return ['unhealthy', cause];
+  // The requests are always well-formed, so any other 400 from the gateway means that it wants a user name.
   const isDenied = path !== '/metrics' && [400, 401, 403].includes(status);
   return [isDenied ? 'denied' : 'not-etcd', cause];
 }
@@ -170,7 +186,7 @@ const lookupCached: LookupFunction = (name, options, callback) => {
 let lastContext: { readonly pems: string; readonly context: SecureContext } | undefined;
 
 function loadSecureContext({ caFile, certFile, keyFile }: WitnessConfig): SecureContext {
-  const ca = caFile === undefined ? listDefaultAuthorities() : readCertificates(caFile);
+  const ca = caFile === undefined ? listAuthorities() : readCertificates(caFile);
   const cert = certFile === undefined ? undefined : readCertificates(certFile);
   const key = keyFile === undefined ? undefined : readKeyFile(keyFile);
   if (cert !== undefined && key !== undefined && !isKeyOf(cert, key))
@@ -181,11 +197,6 @@ function loadSecureContext({ caFile, certFile, keyFile }: WitnessConfig): Secure
     lastContext = { pems, context: createSecureContext({ ca, cert, key, ciphers }) };
   }
   return lastContext.context;
-}
-
-/** Node.js does not use the system's authorities by itself, and `ca` replaces those that it does use. */
-function listDefaultAuthorities(): string[] {
-  return [...getCACertificates('default'), ...getCACertificates('system')];
 }
 
 /** OpenSSL silently accepts a file without any certificate, so this checks the first one. */

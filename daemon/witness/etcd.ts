@@ -3,8 +3,8 @@
  * and a compare-and-swap. endpoint.ts provides the HTTP requests.
  *
  * Nothing in etcd's key-value API tells a data directory from an older copy of itself. Replacing the
- * data requires a restart, however, so the client identifies each *run* of an etcd process by two values
- * from its /metrics page.
+ * data requires a restart, however, so the client identifies each *run* of an etcd process from its
+ * /metrics page (etcd-run.ts).
  */
 import * as z from 'zod';
 
@@ -13,6 +13,7 @@ import { parseJson } from '../../core/control/reply.ts';
 import type { StoredKey, WitnessMember } from '../../core/failover/witness.ts';
 import type { WitnessConfig } from '../nbd/remote/peers.ts';
 import { Endpoint } from './endpoint.ts';
+import { RunTracker } from './etcd-run.ts';
 
 const CLIENT_MAX_AGE_MS = 10_000;
 const PROBE_KEY = 'dmiod/volumes/probe';
@@ -35,6 +36,10 @@ export async function connectWitness(
 
 /** A reload creates a new configuration object, and thereby new connections with the current files. */
 const clients = new WeakMap<WitnessConfig, Map<string, EtcdClient>>();
+/** The tracker of each URL, which outlasts failures and reloads. */
+const trackers = new Map<string, RunTracker>();
+
+type RunNames = ReturnType<RunTracker['identify']>;
 
 /**
  * Returns the current run of the etcd member at `url`, which has recently accepted a new connection and a write.
@@ -52,7 +57,9 @@ export async function connectMember(
   const isRecent = known !== undefined && performance.now() - known.createdMs < maxAgeMs;
   // After a failure, the next attempt reads the certificates again, and does not inherit dead connections.
   byUrl.delete(url);
-  const client = isRecent ? known : new EtcdClient(new Endpoint(url, config));
+  const tracker = trackers.get(url) ?? new RunTracker();
+  trackers.set(url, tracker);
+  const client = isRecent ? known : new EtcdClient(new Endpoint(url, config), tracker);
   const member = client.toMember(await client.fetchRun());
   // The comparison never holds, but etcd first checks the permission and the quota, and writes its log.
   if (!isRecent) await member.swap(PROBE_KEY, Number.MAX_SAFE_INTEGER, 'probe');
@@ -83,22 +90,25 @@ const txnReply = z.object({
 class EtcdClient {
   readonly createdMs = performance.now();
   private readonly endpoint: Endpoint;
+  private readonly tracker: RunTracker;
   /** Settles when the last request for the run has ended. */
   private lastRun: Promise<unknown> = Promise.resolve();
   /** The request for the run that has not started yet. */
-  private nextRun: Promise<string> | null = null;
+  private nextRun: Promise<RunNames> | null = null;
 
-  constructor(endpoint: Endpoint) {
+  constructor(endpoint: Endpoint, tracker: RunTracker) {
     this.endpoint = endpoint;
+    this.tracker = tracker;
   }
 
-  toMember(run: string): WitnessMember {
+  toMember([run, ...formerRuns]: RunNames): WitnessMember {
     return {
       run,
+      formerRuns,
       read: (key) => this.read(key),
       swap: (key, version, value) => this.swap(key, version, value),
       verifyRun: async () => {
-        if ((await this.fetchRun()) !== run) throw this.endpoint.error('restarted');
+        if (!(await this.fetchRun()).includes(run)) throw this.endpoint.error('restarted');
       },
     };
   }
@@ -107,7 +117,7 @@ class EtcdClient {
    * The metrics page is large, so callers share a request. They never share one that has already
    * started, because its answer could predate a restart that the caller must notice.
    */
-  fetchRun(): Promise<string> {
+  fetchRun(): Promise<RunNames> {
     this.nextRun ??= this.lastRun.then(() => {
       this.nextRun = null;
       return this.requestRun();
@@ -116,11 +126,12 @@ class EtcdClient {
     return this.nextRun;
   }
 
-  private async requestRun(): Promise<string> {
-    const page = await this.endpoint.request('/metrics');
+  private async requestRun(): Promise<RunNames> {
+    const { text: page, dateMs } = await this.endpoint.request('/metrics');
     const id = /^etcd_server_id\{server_id="([0-9a-f]{1,16})"\} 1$/m.exec(page)?.[1];
-    const start = Number(/^process_start_time_seconds (\S+)$/m.exec(page)?.[1]);
-    if (id !== undefined && Number.isFinite(start)) return `${id}@${start}`;
+    const startSeconds = Number(/^process_start_time_seconds (\S+)$/m.exec(page)?.[1]);
+    if (id !== undefined && Number.isFinite(startSeconds))
+      return this.tracker.identify({ id, startSeconds, dateMs, receivedMs: performance.now() });
     const cause = '/metrics lacks etcd_server_id or process_start_time_seconds';
     throw this.endpoint.error('not-etcd', cause);
   }
@@ -151,7 +162,7 @@ class EtcdClient {
   }
 
   private async call<T>(path: string, body: object, schema: z.ZodType<T>): Promise<T> {
-    const text = await this.endpoint.request(path, JSON.stringify(body));
+    const { text } = await this.endpoint.request(path, JSON.stringify(body));
     const reply = schema.safeParse(parseJson(text));
     if (reply.success) return reply.data;
     throw this.endpoint.error('not-etcd', `the reply to ${path} is invalid`);

@@ -38,6 +38,16 @@ function checkConfig(lines: string, ...env: string[]) {
   return runAsync(fixture.dir, 'env', ...env, process.execPath, ...args);
 }
 
+async function checkServer(listener: RequestListener): ReturnType<typeof checkWitness> {
+  const server = createServer(listener).listen(0, '127.0.0.1');
+  await once(server, 'listening');
+  const checks = await checkWitness({
+    urls: [`http://localhost:${(server.address() as AddressInfo).port}`],
+  });
+  server.close().closeAllConnections();
+  return checks;
+}
+
 describe('the etcd client', () => {
   it('swaps a value only at its current version', async () => {
     const member = await connectMember(etcd.config, url);
@@ -63,7 +73,7 @@ describe('the etcd client', () => {
 
   it('finds a member unusable that still answers reads, but has no space for a write', async () => {
     const config = { ...etcd.config };
-    const setAlarm = (action: string): Promise<string> =>
+    const setAlarm = (action: string): Promise<unknown> =>
       new Endpoint(url, config).request(
         '/v3/maintenance/alarm',
         JSON.stringify({ action, alarm: 'NOSPACE', memberID: '1' }),
@@ -121,14 +131,30 @@ describe('the etcd client', () => {
     ['/metrics lacks etcd_server_id', (_, reply) => reply.end('hello')],
     ['/metrics returned HTTP 404', (_, reply) => reply.writeHead(404).end()],
     ['the reply to /v3/kv/txn is invalid', (_, reply) => reply.end(metrics)],
+    [
+      'redirects to https://localhost:2, and',
+      (_, reply) => reply.writeHead(308, { location: 'https://u:p@localhost:2/x?y' }).end(),
+    ],
     ['the reply is too large', (_, reply) => reply.end(Buffer.alloc(9 * 2 ** 20))],
   ])('rejects another server with "%s"', async (cause, listener) => {
-    const server = createServer(listener).listen(0, '127.0.0.1');
-    await once(server, 'listening');
-    const urls = [`http://localhost:${(server.address() as AddressInfo).port}`];
-    const checks = await checkWitness({ urls });
-    server.close().closeAllConnections();
+    const checks = await checkServer(listener);
     expect(checks.map(({ message }) => message)).toEqual([expect.stringContaining(cause)]);
+  });
+
+  it.each([
+    [400, { code: 9, message: 'etcdserver: rpc not supported for learner' }],
+    [499, { code: 1, message: 'etcdserver: request canceled' }],
+  ])('takes status %d with %j from etcd 3.6 for an outage', async (status, error) => {
+    const checks = await checkServer((request, reply) => {
+      if (request.url === '/metrics') reply.end(metrics);
+      else reply.writeHead(status).end(JSON.stringify(error));
+    });
+    expect(checks).toContainEqual(expect.objectContaining({ result: 'down' }));
+  });
+
+  it("gets the member's clock with its metrics", async () => {
+    const { dateMs } = await new Endpoint(url, etcd.config).request('/metrics');
+    expect(Math.abs(Date.now() - dateMs)).toBeLessThan(60_000);
   });
 });
 
@@ -137,12 +163,15 @@ describe('dmiod --check-config', () => {
     expect(await checkConfig(etcd.formatConfig())).toMatchObject({ code: 0, stderr: '' });
   });
 
-  it('trusts NODE_EXTRA_CA_CERTS without a CA file', async () => {
-    const lines = etcd.formatConfig({ ...etcd.config, caFile: undefined });
-    expect(await checkConfig(lines)).toMatchObject({ code: 1, stdout: '' });
-    const result = await checkConfig(lines, `NODE_EXTRA_CA_CERTS=${inDir('witness.crt')}`);
-    expect(result).toMatchObject({ code: 0, stderr: '' });
-  });
+  it.each(['NODE_EXTRA_CA_CERTS', 'SSL_CERT_FILE'])(
+    'trusts %s without a CA file',
+    async (variable) => {
+      const lines = etcd.formatConfig({ ...etcd.config, caFile: undefined });
+      expect(await checkConfig(lines)).toMatchObject({ code: 1, stdout: '' });
+      const result = await checkConfig(lines, `${variable}=${inDir('witness.crt')}`);
+      expect(result).toMatchObject({ code: 0, stderr: '' });
+    },
+  );
 
   it('only warns of a witness that is down, and of plain HTTP', async () => {
     const { code, stderr } = await checkConfig('witness = ["http://0.0.0.0:1"]');

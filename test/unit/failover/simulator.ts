@@ -170,6 +170,7 @@ export class Simulation extends FailoverSimulation {
         send(`the write of ${value}`, () =>
           this.etcd.key.version === version ? this.put(value) : null,
         ),
+      formerRuns: [],
       verifyRun: () =>
         send('a check of the run', () => {
           if (witnessRun !== this.witnessRun) throw new Error('etcd has restarted');

@@ -12,6 +12,7 @@ const toLeg = (host: string): string => `peer://${host}/data.leg`;
 class Cluster {
   key: StoredKey = { value: null, version: 0, createRevision: 0, writeCount: 0 };
   runs = ['first'];
+  formerRuns: string[] = [];
   readonly mirrors = new Map<string, Mirror>();
   readonly confirmed: string[] = [];
   onConsent = (): void => undefined;
@@ -26,6 +27,7 @@ class Cluster {
   connect(node: string): VolumeWitness {
     const createMember = (run: string): WitnessMember => ({
       run,
+      formerRuns: this.formerRuns,
       read: () => Promise.resolve(this.key),
       swap: (_key, version, value) => {
         const writeCount = this.key.writeCount + 1;
@@ -83,6 +85,20 @@ it('keeps its vote while one member has not restarted', async () => {
   cluster.runs = ['restarted', 'second'];
   await b.takeOver(SERVER);
   expect(await b.peek()).toMatchObject({ primary: 'b', epoch: 2 });
+});
+
+it('keeps its vote when a step of the clock renames a member', async () => {
+  const { cluster, b } = await createAgreed('ab');
+  Object.assign(cluster, { runs: ['stepped'], formerRuns: ['first'] });
+  await b.takeOver(SERVER);
+  expect(await b.peek()).toMatchObject({ primary: 'b', epoch: 2 });
+});
+
+it('records the new name of a member, which is the only one that a restarted host knows', async () => {
+  const { cluster, a } = await createAgreed('ab');
+  Object.assign(cluster, { runs: ['stepped'], formerRuns: ['first'] });
+  await a.agree();
+  expect(await a.peek()).toMatchObject({ witnessRuns: ['stepped'] });
 });
 
 it('gives no vote to a host that dmio failover has dropped while it was asked for its consent', async () => {
