@@ -30,6 +30,7 @@ import {
   type LayoutFlags,
 } from './device-options.ts';
 import { addStoreFlags, toStoreArgs, type StoreFlags } from './snapshot-options.ts';
+import { toSpace } from '../../daemon/host/os/space.ts';
 
 const SNAPSHOT_SPACE_HELP = `
   space on each leg for snapshots, as a size or as N% of the device (default: 20% on disks and remote
@@ -248,8 +249,8 @@ function formatFreeSpaceWarnings({ createdLegs, sizeBytes }: CreateReport): stri
       const { dev } = statSync(dirname(leg));
       // A preallocated leg needs no further space.
       if (statSync(leg).blocks * 512 >= sizeBytes) continue;
-      const { bavail, bsize } = statfsSync(dirname(leg));
-      const disk = disks.get(dev) ?? { freeBytes: bavail * bsize, legs: [] };
+      const { freeBytes } = toSpace(statfsSync(dirname(leg)));
+      const disk = disks.get(dev) ?? { freeBytes, legs: [] };
       disks.set(dev, { ...disk, legs: [...disk.legs, leg] });
     } catch (error) {
       // Skip a leg whose directory cannot be examined. A user who can access the control socket

@@ -13,6 +13,7 @@ import { ControlError } from '../../core/control/error.ts';
 import { openErrorToControlError } from '../host/files/classify-open-error.ts';
 import type { FileDevice } from '../host/files/file-device.ts';
 import { preallocateFile } from './preallocate.ts';
+import { toSpace } from '../host/os/space.ts';
 
 export interface FileGrowth {
   readonly file: FileDevice;
@@ -81,8 +82,9 @@ export async function extendFiles(
 async function hasFreeSpace(file: FileDevice, bytes: number): Promise<boolean> {
   const found = await file
     .runCall((fd) => statfs(`/proc/self/fd/${fd}`))
+    .then(toSpace)
     .catch(fallBackOn(isOperationalError, null));
-  return found === null || found.blocks === 0 || found.bavail * found.bsize >= bytes;
+  return found === null || found.totalBytes === 0 || found.freeBytes >= bytes;
 }
 
 /** Frees the blocks beyond the end of the file, by truncating the file to its present size. */

@@ -8,6 +8,7 @@ import { ControlError } from '../../core/control/error.ts';
 import { FileDevice } from '../host/files/file-device.ts';
 import { FALLOC_FL } from '../host/os/syscalls.ts';
 import type { OpenLegs } from './open-legs.ts';
+import { toSpace } from '../host/os/space.ts';
 
 /** The unit of `st_blocks` (stat(2)). */
 const STAT_BLOCK_BYTES = 512;
@@ -45,11 +46,10 @@ export async function preallocateFile(file: FileDevice, sectors: number): Promis
 /** Returns 0 or an errno. */
 async function allocate(file: FileDevice, sectors: number): Promise<number> {
   // Check the free space first, because fallocate(2) can fill the filesystem before it fails.
-  const { bavail, bsize, blocks } = await file.runCall((fd) => statfs(`/proc/self/fd/${fd}`));
+  const space = toSpace(await file.runCall((fd) => statfs(`/proc/self/fd/${fd}`)));
   const stats = await file.runCall((fd) => stat(`/proc/self/fd/${fd}`));
   const neededBytes = sectorsToBytes(sectors) - stats.blocks * STAT_BLOCK_BYTES;
-  // A filesystem without a size limit reports 0 blocks.
-  if (blocks > 0 && neededBytes > bavail * bsize) return ERRNO.ENOSPC;
+  if (space.totalBytes > 0 && neededBytes > space.freeBytes) return ERRNO.ENOSPC;
   return file.allocate(
     0,
     sectors,

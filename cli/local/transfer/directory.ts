@@ -23,11 +23,7 @@ import { ControlError } from '../../../core/control/error.ts';
 import { checkFormat } from '../../../core/control/formats.ts';
 import { parseJson } from '../../../core/control/reply.ts';
 import type { ByteRange } from '../../../core/control/snapshots.ts';
-import {
-  EXT4_SUPER_MAGIC,
-  getReserveBytes,
-  XFS_SUPER_MAGIC,
-} from '../../../daemon/host/os/filesystem.ts';
+import { EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC } from '../../../daemon/host/os/filesystem.ts';
 import { findMountPoint, parseMounts } from '../../../daemon/host/os/mounts.ts';
 import { systemCalls, LOCK } from '../../../daemon/host/os/syscalls.ts';
 import { DAMAGED_SUFFIX, listImages, type ListedImage } from './catalog.ts';
@@ -45,6 +41,7 @@ import {
 import { once } from 'node:events';
 import { createServer } from 'node:net';
 import { getErrorCode, isDiskError } from '../../../daemon/host/os/system-error.ts';
+import { toSpace } from '../../../daemon/host/os/space.ts';
 
 const WORK_IMAGE = 'next.part';
 const WORK_STATE = WORK_IMAGE + MANIFEST_SUFFIX;
@@ -223,10 +220,8 @@ export class BackupDirectory {
   /** `spareBytes` is what backups may still take. */
   async measureSpace() {
     const stats = await statfs(this.files.locate());
-    const freeBytes = stats.bavail * stats.bsize;
-    const reserveBytes = getReserveBytes(stats);
-    // Some FUSE filesystems report no size.
-    const spareBytes = stats.blocks === 0 ? Infinity : freeBytes - reserveBytes;
+    const { totalBytes, freeBytes, reserveBytes } = toSpace(stats);
+    const spareBytes = totalBytes === 0 ? Infinity : freeBytes - reserveBytes;
     return { freeBytes, reserveBytes, spareBytes, fsMagic: stats.type };
   }
 

@@ -7,6 +7,7 @@ import { formatBytes } from '../../../core/base/units.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { WINDOW_BYTES, type TransferSource } from './plan.ts';
 import { countBytes, splitRange, toRange } from './ranges.ts';
+import { toSpace } from '../../../daemon/host/os/space.ts';
 
 /** Covers the checksums and the other metadata of a leg. */
 const METADATA_FACTOR = 1.01;
@@ -64,7 +65,7 @@ async function examineLeg(leg: string) {
   if (existing?.isFile() === false) return null;
   const path = existing === null ? dirname(leg) : leg;
   const { dev } = await stat(path);
-  const { blocks, bavail, bsize } = await statfs(path);
+  const { totalBytes, freeBytes } = toSpace(await statfs(path));
   const allocatedBytes = (existing?.blocks ?? 0) * 512;
-  return blocks === 0 ? null : { leg, dev, allocatedBytes, freeBytes: bavail * bsize };
+  return totalBytes === 0 ? null : { leg, dev, allocatedBytes, freeBytes };
 }

@@ -17,7 +17,7 @@ import { GROWTH_WAIT_MS, NO_LONGER_FULL } from '../../../core/snapshot/space.ts'
 import { getExtendableFile } from '../../legs/reserve-metadata.ts';
 import { findLegHost } from '../../legs/extendable.ts';
 import { fetchSpareBytes } from '../peers/legs.ts';
-import { getReserveBytes } from '../../host/os/filesystem.ts';
+import { toSpace } from '../../host/os/space.ts';
 import { isManagedExternally } from '../../state/device-record.ts';
 import type { Device } from '../device.ts';
 import { listActiveLegs } from './grow.ts';
@@ -123,7 +123,8 @@ async function measureSpareSectors(device: Device): Promise<number> {
     files.map(async (file) => {
       const { dev } = await file.runCall((fd) => promisify(fstat)(fd));
       const stats = await file.runCall((fd) => statfs(`/proc/self/fd/${fd}`));
-      return { dev, spareBytes: Math.max(0, stats.bavail * stats.bsize - getReserveBytes(stats)) };
+      const { freeBytes, reserveBytes } = toSpace(stats);
+      return { dev, spareBytes: Math.max(0, freeBytes - reserveBytes) };
     }),
   );
   const shares = found.map(

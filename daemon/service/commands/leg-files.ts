@@ -17,7 +17,8 @@ import { pathMayExist } from '../../legs/open-leg.ts';
 import { openErrorToControlError } from '../../host/files/classify-open-error.ts';
 import { deleteLegPath, extendLegPath, syncLegDirectory } from '../../host/files/leg-path.ts';
 import { resolveTrustedPath } from '../../host/files/trusted-path.ts';
-import { getReserveBytes, makeDirectory } from '../../host/os/filesystem.ts';
+import { makeDirectory } from '../../host/os/filesystem.ts';
+import { toSpace } from '../../host/os/space.ts';
 import { requirePeers } from '../../nbd/remote/peers.ts';
 import { MIN_SPARE_BYTES } from '../../devices/peers/legs.ts';
 import { resizeDevice } from '../../devices/resize/resize.ts';
@@ -40,8 +41,8 @@ function locateLeg({ devices }: DeviceManager, volume: string): { name: string; 
 /** Returns the free space of the directory, less a reserve. */
 export async function measureSpareBytes(): Promise<number> {
   const { directory } = requirePeers();
-  const stats = await statfs(directory);
-  return Math.max(0, stats.bavail * stats.bsize - getReserveBytes(stats));
+  const { freeBytes, reserveBytes } = toSpace(await statfs(directory));
+  return Math.max(0, freeBytes - reserveBytes);
 }
 
 /**
