@@ -2,7 +2,6 @@
 import { text as readText } from 'node:stream/consumers';
 import { Command, InvalidArgumentError, Option } from 'commander';
 
-import { getErrorMessage } from '../core/control/error.ts';
 import { VERSION } from '../core/control/version.ts';
 import { Agent } from './agent/agent.ts';
 import type { Attacher, Daemon } from './agent/host.ts';
@@ -10,6 +9,7 @@ import type { AgentOptions } from './agent/volume.ts';
 import { formatCrds } from './api/crds.ts';
 import { Controller, type ControllerOptions } from './controller/controller.ts';
 import { recover, type RecoverOptions } from './controller/recover.ts';
+import { explainError } from './runtime.ts';
 
 const DEFAULT_REPLACE_LEG_AFTER_SECONDS = 1800;
 const DEFAULT_RECOVER_TIMEOUT_SECONDS = 60;
@@ -70,7 +70,7 @@ export async function runProgram(createAttacher: (daemon: Daemon) => Attacher): 
     .command('crds')
     .description('print the custom resource definitions')
     .action(() => void process.stdout.write(formatCrds()));
-  await program.parseAsync().catch((error: unknown) => program.error(getErrorMessage(error)));
+  await program.parseAsync().catch((error: unknown) => program.error(explainError(error)));
 }
 
 function parseCount(text: string): number {

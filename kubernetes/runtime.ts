@@ -22,6 +22,12 @@ const MAX_RETRY_MS = 5000;
 const RETRY_FACTOR = 1.5;
 const STUCK_RUNS = 5;
 
+/** Returns the message of an error. fetch() says only "fetch failed", so this adds the cause of such an error. */
+export function explainError(error: unknown): string {
+  const hasCause = error instanceof TypeError && error.cause !== undefined;
+  return hasCause ? `${error.message}: ${getErrorMessage(error.cause)}` : getErrorMessage(error);
+}
+
 /**
  * Polls until `check` returns a value.
  * @throws DriverError with code ABORTED and the text from `describe` if that takes too long
@@ -75,7 +81,7 @@ export class Scheduler {
         // An asynchronous call could wait behind those that hang on a failed disk.
         utimesSync(socket, new Date(), new Date());
       } catch (error) {
-        log.warn(getErrorMessage(error));
+        log.warn(explainError(error));
       }
       await sleep(MIN_PASS_INTERVAL_MS);
       const waitMs = this.wanted.size > 0 ? 2 * FIRST_RETRY_MS : idleMs;
@@ -92,7 +98,7 @@ export class Scheduler {
     this.wanted.set(key, state);
     if (this.isBusy(key) || performance.now() < state.notBeforeMs) return;
     this.enqueue(key, task)
-      .catch((error: unknown) => log.warn({ task: key }, getErrorMessage(error)))
+      .catch((error: unknown) => log.warn({ task: key }, explainError(error)))
       .finally(() => {
         const delayMs = state.runs === 0 ? 0 : FIRST_RETRY_MS * RETRY_FACTOR ** state.runs;
         state.runs += 1;

@@ -15,7 +15,7 @@ import { Api } from '../api/client.ts';
 import { DRIVER, nodeStatusSchema, type DmiodNode, type Volume } from '../api/resources.ts';
 import { defineMethod, IDENTITY, serve } from '../csi/server.ts';
 import * as rules from '../rules/volume.ts';
-import { ifChanged, log, Scheduler } from '../runtime.ts';
+import { explainError, ifChanged, log, Scheduler } from '../runtime.ts';
 import { Disk, MAX_REPORTED_NAMES, type DiskReport } from './disk.ts';
 import { Daemon, type Attacher } from './host.ts';
 import { Prober } from './reachability.ts';
@@ -23,7 +23,7 @@ import { createNodeService } from './service.ts';
 import { sweepStrayFiles } from './stray-files.ts';
 import { LocalVolume, toLaneKey } from './volume.ts';
 import type { AgentContext, AgentOptions, Devices } from './volume.ts';
-import { getErrorMessage, isControlError } from '../../core/control/error.ts';
+import { isControlError } from '../../core/control/error.ts';
 
 /** The interval at which the agent renews its Lease, and looks for changes that have no event. */
 const IDLE_MS = 5000;
@@ -68,7 +68,7 @@ export class Agent {
   /** Registers once volumes can be attached. The kubelet then sets the label that the scheduler requires. */
   private async register(endpoint: string): Promise<void> {
     const { attacher, options } = this.context;
-    this.attachProblem = await attacher.prepare().then(() => '', getErrorMessage);
+    this.attachProblem = await attacher.prepare().then(() => '', explainError);
     if (this.attachProblem !== '') {
       log.warn(`pods on this node cannot use volumes: ${this.attachProblem}`);
       setTimeout(() => void this.register(endpoint), MODULE_RETRY_MS);
@@ -119,7 +119,7 @@ export class Agent {
       devices = new Map((await daemon.call('status', {})).devices.map((d) => [d.name, d]));
     } catch (error) {
       this.runId = createRunId();
-      this.report({ conditions: this.describeConditions(getErrorMessage(error)) });
+      this.report({ conditions: this.describeConditions(explainError(error)) });
       return;
     }
     const recorded = this.getRecordedStatus();

@@ -16,11 +16,10 @@ import { join } from 'node:path';
 import { isDeepStrictEqual } from 'node:util';
 
 import { ignore, isSystemError } from '../../core/base/expected-errors.ts';
-import { getErrorMessage } from '../../core/control/error.ts';
 import { writeFileAtomic } from '../../daemon/state/atomic-file.ts';
 import { GROUP, type DmiodNode, type Volume } from '../api/resources.ts';
 import * as rules from '../rules/volume.ts';
-import { log } from '../runtime.ts';
+import { explainError, log } from '../runtime.ts';
 import {
   getLegDir,
   loadLabels,
@@ -30,6 +29,8 @@ import {
   type Devices,
   type DiskHealth,
 } from './volume.ts';
+import { toSpace } from '../../daemon/host/os/space.ts';
+import { toProbeFileName } from '../api/names.ts';
 
 const PROBE_INTERVAL_MS = 4000;
 const PROBE_BYTES = 4096;
@@ -88,7 +89,7 @@ export class Disk {
     this.startedMs = performance.now();
     const previous = this.report;
     this.report = await this.inspect(view).catch((error: unknown) =>
-      error instanceof LeaseError ? previous : this.describeFailure(getErrorMessage(error)),
+      error instanceof LeaseError ? previous : this.describeFailure(explainError(error)),
     );
     this.startedMs = undefined;
     if (!isDeepStrictEqual(previous, this.report)) this.context.scheduler.wake();
@@ -211,7 +212,7 @@ export class Disk {
   }
 
   private getProbePath(node: string): string {
-    return join(this.options.dataDir, `probe.${node}`);
+    return join(this.options.dataDir, toProbeFileName(node));
   }
 
   private async readCount(node: string): Promise<number> {
@@ -220,7 +221,7 @@ export class Disk {
 
   private readPublished(node: string): Promise<Record<string, string>> {
     return this.context.api.readLeaseAnnotations(node).catch((error: unknown) => {
-      log.warn(`cannot read the Lease of ${node}: ${getErrorMessage(error)}`);
+      log.warn(`cannot read the Lease of ${node}: ${explainError(error)}`);
       throw new LeaseError();
     });
   }
@@ -228,10 +229,9 @@ export class Disk {
   /** Counts what the legs have allocated as usable, because the controller subtracts their promises. */
   private async measureSpace(legs: readonly { name: string; sizeBytes: number }[]) {
     const { options } = this;
-    const { bsize, blocks, bfree, bavail } = await statfs(options.dataDir);
+    const { usedBytes, freeBytes } = toSpace(await statfs(options.dataDir));
     // The blocks that are reserved for root do not count.
-    const capacityBytes = (blocks - bfree + bavail) * bsize;
-    const freeBytes = bavail * bsize;
+    const capacityBytes = usedBytes + freeBytes;
     let usableBytes = freeBytes - RESERVE * capacityBytes;
     for (const { name, sizeBytes } of legs) {
       const file = await stat(join(getLegDir(options), name)).catch(ignore(isSystemError));

@@ -9,6 +9,7 @@ import { mkdir, rm, rmdir, stat, statfs, writeFile } from 'node:fs/promises';
 import { basename, dirname } from 'node:path';
 import * as z from 'zod';
 
+import { toTopologyValue } from '../api/names.ts';
 import { NODE_TOPOLOGY_KEY, SHARED_TOPOLOGY } from '../api/resources.ts';
 import { capability, capacityRange, defineMethod, objectName, required } from '../csi/server.ts';
 import type { Capability, Service } from '../csi/server.ts';
@@ -16,13 +17,13 @@ import { summarize } from '../rules/cluster.ts';
 import { DriverError } from '../rules/error.ts';
 import { updateAsPrimary } from '../rules/protocol.ts';
 import { FILESYSTEM_FAILED, mayFormat } from '../rules/volume.ts';
-import { log } from '../runtime.ts';
+import { explainError, log } from '../runtime.ts';
 import { findDeviceMount, findMount, formatIfBlank, growFilesystem, run, unmount } from './host.ts';
 import { checkExt4, hasFilesystemFailed, hasSignature, readDeviceBytes } from './host.ts';
 import { LocalVolume, toLaneKey, type AgentContext } from './volume.ts';
 import { ignore, isOperationalError } from '../../core/base/expected-errors.ts';
-import { getErrorMessage } from '../../core/control/error.ts';
 import { listMounts, type Mount } from '../../daemon/host/os/mounts.ts';
+import { toSpace } from '../../daemon/host/os/space.ts';
 
 const CAPABILITIES = [
   'STAGE_UNSTAGE_VOLUME',
@@ -45,7 +46,7 @@ export function createNodeService(context: AgentContext): Service {
     NodeGetInfo: () => ({
       nodeId: options.nodeName,
       accessibleTopology: {
-        segments: { [NODE_TOPOLOGY_KEY]: options.nodeName, ...SHARED_TOPOLOGY },
+        segments: { [NODE_TOPOLOGY_KEY]: toTopologyValue(options.nodeName), ...SHARED_TOPOLOGY },
       },
     }),
     NodeGetCapabilities: () => ({ capabilities: CAPABILITIES.map((type) => ({ rpc: { type } })) }),
@@ -62,7 +63,7 @@ export function createNodeService(context: AgentContext): Service {
       // The next node can then stage the volume at once. After a failure, a later pass does this.
       await scheduler
         .enqueue(toLaneKey(volumeId, 'role'), () => new LocalVolume(context, volumeId).updateRole())
-        .catch((error: unknown) => log.warn({ volume: volumeId }, getErrorMessage(error)));
+        .catch((error: unknown) => log.warn({ volume: volumeId }, explainError(error)));
     }),
     NodePublishVolume: defineMethod(PUBLISH, (request) =>
       inLane(request.volumeId, () => publish(context, request)),
@@ -146,7 +147,7 @@ async function checkAndMount(
     throw new DriverError(
       'FAILED_PRECONDITION',
       `refusing to run mkfs, because volume ${name} is not new, but its filesystem is unreadable ` +
-        `(${getErrorMessage(error)}). Repair the filesystem, restore a snapshot, or create another claim`,
+        `(${explainError(error)}). Repair the filesystem, restore a snapshot, or create another claim`,
     );
   }
 }
@@ -215,13 +216,10 @@ async function measure(path: string): Promise<object> {
   // stat() fails on an XFS that has shut down.
   if (requireMount(path).type !== 'xfs' && (await stat(path)).isBlockDevice())
     return { usage: [{ unit: 'BYTES', total: await readDeviceBytes(path) }] };
-  const { bsize, blocks, bfree, bavail, files, ffree } = await statfs(path);
-  const bytes = {
-    total: blocks * bsize,
-    used: (blocks - bfree) * bsize,
-    available: bavail * bsize,
-  };
-  const inodes = { total: files, used: files - ffree, available: ffree };
+  const stats = await statfs(path);
+  const { totalBytes, usedBytes, freeBytes } = toSpace(stats);
+  const bytes = { total: totalBytes, used: usedBytes, available: freeBytes };
+  const inodes = { total: stats.files, used: stats.files - stats.ffree, available: stats.ffree };
   return {
     usage: [
       { unit: 'BYTES', ...bytes },

@@ -1,10 +1,9 @@
 // Deletes the files of legs that were replaced or deleted while their disk was away.
 import { setTimeout as sleep } from 'node:timers/promises';
 
-import { getErrorMessage } from '../../core/control/error.ts';
 import { isObsoleteFile } from '../rules/moves.ts';
 import { isLabelNewer, isOutdated } from '../rules/outdated.ts';
-import { log } from '../runtime.ts';
+import { explainError, log } from '../runtime.ts';
 import { deleteLegFile, type AgentContext } from './volume.ts';
 
 const INTERVAL_MS = 5000;
@@ -14,7 +13,7 @@ export async function sweepStrayFiles(context: AgentContext): Promise<never> {
   for (;;) {
     await sleep(INTERVAL_MS);
     await sweep(context).catch((error: unknown) => {
-      log.warn(`cannot delete stray leg files: ${getErrorMessage(error)}`);
+      log.warn(`cannot delete stray leg files: ${explainError(error)}`);
     });
   }
 }

@@ -34,7 +34,7 @@ import {
   toExportName,
   usesStore,
 } from '../rules/volume.ts';
-import { ifChanged, log, waitFor, type Scheduler } from '../runtime.ts';
+import { explainError, ifChanged, log, waitFor, type Scheduler } from '../runtime.ts';
 import {
   findDeviceMount,
   hasCode,
@@ -45,7 +45,6 @@ import {
   type Attacher,
   type Daemon,
 } from './host.ts';
-import { getErrorMessage } from '../../core/control/error.ts';
 import { deleteLegPath, extendLegPath } from '../../daemon/host/files/leg-path.ts';
 import { TEMPORARY_SUFFIX, writeFileAtomic } from '../../daemon/state/atomic-file.ts';
 
@@ -474,7 +473,7 @@ export class LocalVolume implements protocol.Ports {
     if (this.context.scheduler.isStuck(toLaneKey(this.name, lane))) {
       await this.update(({ status }) =>
         status.primary === this.node
-          ? ifChanged(status, { error: getErrorMessage(error) })
+          ? ifChanged(status, { error: explainError(error) })
           : undefined,
       );
     }

@@ -13,10 +13,12 @@ import { checkNotOutdated } from '../rules/outdated.ts';
 import type { StatusChange } from '../rules/protocol.ts';
 import { findUnreachableNodes } from '../rules/nodes.ts';
 import { fillMissingStatus, isDriverReady, LEASE_SECONDS } from '../rules/volume.ts';
-import { log } from '../runtime.ts';
+import { explainError, log } from '../runtime.ts';
+import { ClusterConfig } from './cluster-config.ts';
+import { toLeaseName } from './names.ts';
+import { listAll, type ListPage } from './pages.ts';
 import { API_VERSION, DRIVER, GROUP, nodeSchema, volumeSchema } from './resources.ts';
 import type { DmiodNode, KubeletState, NodeInfo, Nodes, Volume, VolumeSpec } from './resources.ts';
-import { getErrorMessage } from '../../core/control/error.ts';
 
 const REQUEST_TIMEOUT_MS = 10_000;
 const MIN_LIST_INTERVAL_MS = 1000;
@@ -59,26 +61,25 @@ function ignoreStatus<T>(status: number, request: Promise<T>): Promise<T | undef
   });
 }
 
-/** Returns an object's key and value in a cache, or undefined to leave the object out. */
-type ToEntry<T> = (object: k8s.V1Node) => readonly [key: string, value: T] | undefined;
-
-export function toLeaseName(node: string): string {
-  return `dmiod-node-${node}`;
-}
+/** Returns an object's key and value in a cache. */
+type ToEntry<T> = (object: k8s.V1Node) => readonly [key: string, value: T];
 
 /** A connection to the API server, with caches that may lag behind it by any amount. */
 export class Api {
   readonly core: k8s.CoreV1Api;
-  readonly leases: k8s.CoordinationV1Api;
   readonly namespace: string;
   readonly volumes = new Map<string, Volume>();
   readonly dmiodNodes = new Map<string, DmiodNode>();
+  /** The PersistentVolumes of this driver, by the name of their DmiodVolume. */
   readonly persistentVolumes = new Map<string, k8s.V1PersistentVolume>();
+  /** Those of all drivers, by their own name. Another driver's have only `claimRef` and `accessModes`. */
+  readonly allPersistentVolumes = new Map<string, k8s.V1PersistentVolume>();
   /** The key is NAMESPACE/NAME. */
   readonly claims = new Map<string, k8s.V1PersistentVolumeClaim>();
   readonly namespaces = new Map<string, k8s.V1Namespace>();
   private readonly kubeNodes = new Map<string, ReturnType<typeof parseNode>>();
-  private readonly config = new k8s.KubeConfig();
+  private readonly config = new ClusterConfig();
+  private readonly leases: k8s.CoordinationV1Api;
   private readonly custom: k8s.CustomObjectsApi;
 
   constructor() {
@@ -94,30 +95,44 @@ export class Api {
   async watch(onChange: () => void): Promise<void> {
     const follow = <T>(
       path: string,
-      list: () => Promise<unknown>,
+      list: ListPage<object>,
       cache: Map<string, T>,
       parse: (object: k8s.V1Node) => T,
     ) => this.follow(path, list, cache, (o) => [o.metadata?.name ?? '', parse(o)], onChange);
     const base = `/apis/${GROUP}/${API_VERSION}`;
-    const listCustom = (kind: typeof NODES) => () =>
-      this.custom.listClusterCustomObject(kind, TIMEOUT);
+    const listNodes: ListPage<object> = (page) => this.core.listNode(page, TIMEOUT);
     await Promise.all([
-      follow(`${base}/dmiodvolumes`, listCustom(VOLUMES), this.volumes, parseVolume),
-      follow(`${base}/dmiodnodes`, listCustom(NODES), this.dmiodNodes, (o) => nodeSchema.parse(o)),
-      follow('/api/v1/nodes', () => this.core.listNode({}, TIMEOUT), this.kubeNodes, parseNode),
+      follow(`${base}/dmiodvolumes`, this.listCustom(VOLUMES), this.volumes, parseVolume),
+      follow(`${base}/dmiodnodes`, this.listCustom(NODES), this.dmiodNodes, (o) =>
+        nodeSchema.parse(o),
+      ),
+      follow('/api/v1/nodes', listNodes, this.kubeNodes, parseNode),
     ]);
   }
 
-  /** Like `watch`, for `persistentVolumes`, which only the controller may read. */
+  /** Like `watch`, for the PersistentVolumes, which only the controller may read. */
   watchPersistentVolumes(onChange: () => void): Promise<void> {
-    const list = () => this.core.listPersistentVolume({}, TIMEOUT);
+    const list: ListPage<object> = (page) => this.core.listPersistentVolume(page, TIMEOUT);
     const toEntry: ToEntry<k8s.V1PersistentVolume> = (object) => {
-      const { csi } = (object as k8s.V1PersistentVolume).spec ?? {};
-      if (csi?.driver !== DRIVER) return undefined;
-      return [csi.volumeHandle, object as k8s.V1PersistentVolume];
+      const pv = object as k8s.V1PersistentVolume;
+      const { csi, claimRef = {}, accessModes = [] } = pv.spec ?? {};
+      return [
+        pv.metadata?.name ?? '',
+        csi?.driver === DRIVER ? pv : { spec: { claimRef, accessModes } },
+      ];
     };
-    const path = '/api/v1/persistentvolumes';
-    return this.follow(path, list, this.persistentVolumes, toEntry, onChange);
+    return this.follow(
+      '/api/v1/persistentvolumes',
+      list,
+      this.allPersistentVolumes,
+      toEntry,
+      () => {
+        this.persistentVolumes.clear();
+        for (const pv of this.allPersistentVolumes.values())
+          if (pv.spec?.csi !== undefined) this.persistentVolumes.set(pv.spec.csi.volumeHandle, pv);
+        onChange();
+      },
+    );
   }
 
   /** Like `watch`, for `claims` and `namespaces`, which only the controller may read. */
@@ -126,12 +141,13 @@ export class Api {
       [metadata?.namespace, metadata?.name].filter(Boolean).join('/'),
       { metadata: { ...metadata, managedFields: [] }, spec },
     ];
-    const follow = (plural: string, list: () => Promise<unknown>, cache: Map<string, object>) =>
+    const follow = (plural: string, list: ListPage<object>, cache: Map<string, object>) =>
       this.follow(`/api/v1/${plural}`, list, cache, toEntry, onChange);
-    const listClaims = () => this.core.listPersistentVolumeClaimForAllNamespaces({}, TIMEOUT);
+    const listClaims: ListPage<object> = (page) =>
+      this.core.listPersistentVolumeClaimForAllNamespaces(page, TIMEOUT);
     await Promise.all([
       follow('persistentvolumeclaims', listClaims, this.claims),
-      follow('namespaces', () => this.core.listNamespace({}, TIMEOUT), this.namespaces),
+      follow('namespaces', (page) => this.core.listNamespace(page, TIMEOUT), this.namespaces),
     ]);
   }
 
@@ -197,8 +213,29 @@ export class Api {
 
   /** Reads all volumes from the server, and never from the cache. */
   async listVolumes(): Promise<Volume[]> {
-    const list: unknown = await this.custom.listClusterCustomObject(VOLUMES, TIMEOUT);
-    return (list as { items: unknown[] }).items.map(parseVolume);
+    return (await listAll(this.listCustom(VOLUMES))).items.map(parseVolume);
+  }
+
+  /** Reads the matching pods from the server, in all namespaces unless the filter names one. */
+  async listPods(filter: {
+    namespace?: string;
+    fieldSelector?: string;
+    labelSelector?: string;
+  }): Promise<k8s.V1Pod[]> {
+    const { namespace } = filter;
+    const { items } = await listAll((page) =>
+      namespace === undefined
+        ? this.core.listPodForAllNamespaces({ ...filter, ...page }, TIMEOUT)
+        : this.core.listNamespacedPod({ ...filter, ...page, namespace }, TIMEOUT),
+    );
+    return items;
+  }
+
+  /** Reads the Leases of the driver's namespace from the server. */
+  async listLeases(): Promise<k8s.V1Lease[]> {
+    const { leases, namespace } = this;
+    return (await listAll((page) => leases.listNamespacedLease({ namespace, ...page }, TIMEOUT)))
+      .items;
   }
 
   /** Creates a volume, unless one with this name exists. */
@@ -309,6 +346,10 @@ export class Api {
     );
   }
 
+  private listCustom(type: typeof NODES): ListPage<object> {
+    return (page) => this.custom.listClusterCustomObject({ ...type, ...page }, TIMEOUT);
+  }
+
   private async create(type: typeof NODES, kind: string, metadata: object, spec: object) {
     const body = { apiVersion: `${GROUP}/${API_VERSION}`, kind, metadata, spec };
     await ignoreStatus(
@@ -340,7 +381,7 @@ export class Api {
    */
   private follow<T>(
     path: string,
-    list: () => Promise<unknown>,
+    list: ListPage<object>,
     cache: Map<string, T>,
     toEntry: ToEntry<T>,
     onChange: () => void,
@@ -349,7 +390,6 @@ export class Api {
     const apply = (object: k8s.V1Node, isDeleted: boolean): void => {
       try {
         const entry = toEntry(object);
-        if (entry === undefined) return;
         if (isDeleted) cache.delete(entry[0]);
         else cache.set(...entry);
       } catch (error) {
@@ -358,7 +398,7 @@ export class Api {
       }
     };
     const listAndWatch = async (): Promise<void> => {
-      const { items, metadata } = (await list()) as k8s.V1NodeList;
+      const { items, metadata } = await listAll(list);
       cache.clear();
       for (const object of items) apply(object, false);
       onChange();
@@ -368,7 +408,7 @@ export class Api {
         onChange();
       });
     };
-    const warn = (error: unknown) => log.warn(`cannot watch ${path}: ${getErrorMessage(error)}`);
+    const warn = (error: unknown) => log.warn(`cannot watch ${path}: ${explainError(error)}`);
     const run = async (): Promise<never> => {
       for (;;) await Promise.all([listAndWatch().catch(warn), sleep(MIN_LIST_INTERVAL_MS)]);
     };

@@ -7,11 +7,10 @@
  */
 import { randomUUID } from 'node:crypto';
 
-import { getErrorMessage } from '../../core/control/error.ts';
 import type { Api } from '../api/client.ts';
 import type { Cluster } from '../rules/cluster.ts';
 import { DriverError } from '../rules/error.ts';
-import { log, waitFor, type Scheduler } from '../runtime.ts';
+import { explainError, log, waitFor, type Scheduler } from '../runtime.ts';
 
 const LOCK = 'dmiod-admission';
 /** The holder starts no write after this time. */
@@ -53,7 +52,7 @@ export class Admission {
         });
       } finally {
         await this.api.deleteLease(LOCK, uid).catch((error: unknown) => {
-          log.warn(`cannot delete the Lease ${LOCK}: ${getErrorMessage(error)}`);
+          log.warn(`cannot delete the Lease ${LOCK}: ${explainError(error)}`);
         });
       }
     });

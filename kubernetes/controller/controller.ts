@@ -14,13 +14,12 @@ import * as moves from '../rules/moves.ts';
 import { hasNodeLeft, isNodeLost } from '../rules/nodes.ts';
 import { isOutdated } from '../rules/outdated.ts';
 import { CLONE_PREFIX, isDisposable, isNew, isOnFullDisk, toExportName } from '../rules/volume.ts';
-import { ifChanged, log, Scheduler } from '../runtime.ts';
+import { explainError, ifChanged, log, Scheduler } from '../runtime.ts';
 import { Admission } from './admission.ts';
 import { describeBinding } from './binding.ts';
 import { serveMetrics } from './metrics.ts';
 import { NodeMonitor } from './nodes.ts';
 import { ControllerService, createLegId } from './service.ts';
-import { getErrorMessage } from '../../core/control/error.ts';
 
 /** A leg becomes overdue without a change of any object, so passes also run at this interval. */
 const IDLE_MS = 5000;
@@ -184,11 +183,8 @@ export class Controller {
 
   /** Returns the unfinished pods that use the volume on its primary. */
   private async listUsers({ metadata, status }: Volume): Promise<(V1Pod & rules.PodInfo)[]> {
-    const { core } = this.api;
-    const [{ items: pods }, { items: pvs }] = await Promise.all([
-      core.listPodForAllNamespaces({ fieldSelector: `spec.nodeName=${status.primary}` }, TIMEOUT),
-      core.listPersistentVolume({}, TIMEOUT),
-    ]);
+    const pods = await this.api.listPods({ fieldSelector: `spec.nodeName=${status.primary}` });
+    const pvs = [...this.api.allPersistentVolumes.values()];
     const isOurs = (pv: V1PersistentVolume) => pv.spec?.csi?.driver === DRIVER;
     const own = pvs.filter((pv) => isOurs(pv) && pv.spec?.csi?.volumeHandle === metadata.name);
     return pods
@@ -197,9 +193,11 @@ export class Controller {
       .map((pod) => ({
         ...pod,
         hasController: pod.metadata?.ownerReferences?.some((o) => o.controller) === true,
-        hasForeignVolume: findPodVolumes(pod, pvs).some(
-          (pv) => !isOurs(pv) && pv.spec?.accessModes?.every((m) => m.includes('Once')) === true,
-        ),
+        hasForeignVolume: listClaimNames(pod).some((claim) => {
+          const bound = pvs.filter((pv) => isBoundTo(pv, pod, claim));
+          // The cache may lag, so a claim without a known PersistentVolume could be another driver's.
+          return bound.length === 0 || bound.some((pv) => !isOurs(pv) && isForOneNode(pv));
+        }),
       }));
   }
 
@@ -304,7 +302,7 @@ export class Controller {
       const body = { metadata, involvedObject, type, reason, message, source, ...times };
       await core.createNamespacedEvent({ namespace, body }, TIMEOUT);
     } catch (error) {
-      log.warn(`cannot add an event to claim ${namespace}/${name}: ${getErrorMessage(error)}`);
+      log.warn(`cannot add an event to claim ${namespace}/${name}: ${explainError(error)}`);
     }
   }
 }
@@ -342,15 +340,26 @@ function isCloneDone(clone: Volume | undefined): boolean {
   return clone === undefined || clone.status.provisioned || clone.spec.deleted;
 }
 
-/** Returns the PersistentVolumes of a pod's claims, including generic ephemeral volumes. */
+/** Returns the PersistentVolumes of a pod's claims. */
 export function findPodVolumes(
-  { metadata, spec }: V1Pod,
+  pod: V1Pod,
   pvs: readonly V1PersistentVolume[],
 ): V1PersistentVolume[] {
-  const claims = (spec?.volumes ?? []).map((volume) =>
-    volume.ephemeral ? `${metadata?.name}-${volume.name}` : volume.persistentVolumeClaim?.claimName,
+  const claims = listClaimNames(pod);
+  return pvs.filter((pv) => claims.some((claim) => isBoundTo(pv, pod, claim)));
+}
+
+/** Includes the claims of generic ephemeral volumes. */
+function listClaimNames({ metadata, spec }: V1Pod): string[] {
+  return (spec?.volumes ?? []).flatMap(({ name, ephemeral, persistentVolumeClaim }) =>
+    ephemeral ? `${metadata?.name}-${name}` : (persistentVolumeClaim?.claimName ?? []),
   );
-  return pvs.filter(({ spec: { claimRef } = {} }) => {
-    return claimRef?.namespace === metadata?.namespace && claims.includes(claimRef?.name ?? '');
-  });
+}
+
+function isBoundTo({ spec }: V1PersistentVolume, pod: V1Pod, claim: string): boolean {
+  return spec?.claimRef?.name === claim && spec.claimRef.namespace === pod.metadata?.namespace;
+}
+
+function isForOneNode({ spec }: V1PersistentVolume): boolean {
+  return spec?.accessModes?.every((mode) => mode.includes('Once')) === true;
 }

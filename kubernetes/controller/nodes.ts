@@ -7,12 +7,12 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { V1Lease, V1Pod } from '@kubernetes/client-node';
 
-import { getErrorMessage } from '../../core/control/error.ts';
-import { TIMEOUT, toLeaseName, type Api } from '../api/client.ts';
+import { TIMEOUT, type Api } from '../api/client.ts';
+import { toGuardName, toLeaseName } from '../api/names.ts';
 import type { NodeInfo } from '../api/resources.ts';
 import type { Observation } from '../rules/nodes.ts';
 import { dependsOnNode, isDriverReady, LEASE_SECONDS } from '../rules/volume.ts';
-import { log } from '../runtime.ts';
+import { explainError, log } from '../runtime.ts';
 
 const POLL_SECONDS = 3;
 /** The name of the chart's PodTemplate. */
@@ -44,7 +44,7 @@ export class NodeMonitor {
         await this.updateGuards();
       } catch (error) {
         this.safeSince.clear();
-        log.warn(`cannot check the nodes: ${getErrorMessage(error)}`);
+        log.warn(`cannot check the nodes: ${explainError(error)}`);
       }
       await sleep(1000 * POLL_SECONDS);
     }
@@ -76,7 +76,8 @@ export class NodeMonitor {
     const names = new Set([...dmiodNodes.keys(), ...used]);
     this.poll += 1;
     for (const name of names) {
-      const lease = leases.find(({ metadata }) => metadata?.name === toLeaseName(name));
+      const leaseName = toLeaseName(name);
+      const lease = leases.find(({ metadata }) => metadata?.name === leaseName);
       const last = this.renewals.get(name);
       // The deletion of a Lease is not a renewal.
       const version = lease?.metadata?.resourceVersion ?? last?.version ?? '';
@@ -90,12 +91,11 @@ export class NodeMonitor {
   }
 
   private async expireReports(): Promise<void> {
-    const { leases, namespace, dmiodNodes } = this.api;
-    const { items } = await leases.listNamespacedLease({ namespace }, TIMEOUT);
+    const leases = await this.api.listLeases();
     this.polledMs = performance.now();
-    this.recordPoll(items);
+    this.recordPoll(leases);
     this.onPoll();
-    for (const [name, { status }] of dmiodNodes) {
+    for (const [name, { status }] of this.api.dmiodNodes) {
       if (this.observe(name).silentLeases < 1 || !isDriverReady(status)) continue;
       const unknown = { status: 'Unknown', message: "The driver's pod is not reporting" } as const;
       const conditions = status.conditions.map(({ type }) => ({ type, ...unknown }));
@@ -106,17 +106,17 @@ export class NodeMonitor {
   /** Keeps a guard pod on each node with legs, until the node is cordoned and safe to stop. */
   private async updateGuards(): Promise<void> {
     const { core, namespace } = this.api;
-    const [{ template, metadata: owner }, { items }] = await Promise.all([
+    const [{ template, metadata: owner }, pods] = await Promise.all([
       core.readNamespacedPodTemplate({ namespace, name: GUARD }, TIMEOUT),
-      core.listNamespacedPod({ namespace, labelSelector: GUARD_SELECTOR }, TIMEOUT),
+      this.api.listPods({ namespace, labelSelector: GUARD_SELECTOR }),
     ]);
-    const guards = new Map(items.map((pod) => [pod.spec?.nodeName, pod]));
+    const guards = new Map(pods.map((pod) => [pod.spec?.nodeName, pod]));
     // Without a controlling owner, `kubectl drain` would demand --force.
     const reference = { apiVersion: 'v1', kind: 'PodTemplate', name: GUARD, controller: true };
     const ownerReferences = [{ ...reference, uid: owner?.uid ?? '' }];
     for (const node of this.api.getNodes().values()) {
       if (node.kubelet === 'Absent') continue;
-      const name = `${GUARD}-${node.name}`;
+      const name = toGuardName(node.name);
       const spec = { containers: [], ...template?.spec, nodeName: node.name };
       const guard = guards.get(node.name);
       const isWanted = this.needsGuard(node, guards);

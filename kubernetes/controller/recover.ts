@@ -10,7 +10,7 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { checkFormat } from '../../core/control/formats.ts';
-import { Api, TIMEOUT } from '../api/client.ts';
+import { Api } from '../api/client.ts';
 import { ACCEPT_DATA_LOSS, GROUP } from '../api/resources.ts';
 import { legLabelSchema, type LegLabel, type Volume } from '../api/resources.ts';
 import { summarize } from '../rules/cluster.ts';
@@ -158,9 +158,8 @@ class Recovery {
     const pv = this.api.persistentVolumes.get(name);
     const namespace = pv?.spec?.claimRef?.namespace;
     if (pv === undefined || namespace === undefined) return [];
-    const request = { namespace, fieldSelector: 'status.phase=Running' };
-    const { items } = await this.api.core.listNamespacedPod(request, TIMEOUT);
-    return items
+    const pods = await this.api.listPods({ namespace, fieldSelector: 'status.phase=Running' });
+    return pods
       .filter((pod) => findPodVolumes(pod, [pv]).length > 0)
       .map(({ metadata }) => `${namespace}/${metadata?.name}`);
   }

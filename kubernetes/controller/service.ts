@@ -6,6 +6,7 @@ import { randomBytes } from 'node:crypto';
 import * as z from 'zod';
 
 import type { Api } from '../api/client.ts';
+import { toTopologyValue } from '../api/names.ts';
 import { NODE_TOPOLOGY_KEY, SHARED_TOPOLOGY } from '../api/resources.ts';
 import type { Leg, Volume, VolumeSpec } from '../api/resources.ts';
 import { capability, capacityRange, defineMethod, objectName, required } from '../csi/server.ts';
@@ -356,7 +357,8 @@ function buildSpec(cluster: Cluster, request: CreateRequest, sourceBytes: number
     { ...range, requiredBytes: range.requiredBytes || sourceBytes },
     Math.max(sourceBytes, isXfs ? MIN_XFS_BYTES : MIN_BYTES),
   );
-  const selected = request.accessibilityRequirements?.preferred?.[0]?.segments[NODE_TOPOLOGY_KEY];
+  const value = request.accessibilityRequirements?.preferred?.[0]?.segments[NODE_TOPOLOGY_KEY];
+  const selected = [...cluster.nodes.keys()].find((node) => toTopologyValue(node) === value);
   const legCount = Number(parameters.legs);
   return {
     sizeBytes,

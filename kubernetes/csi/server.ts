@@ -10,8 +10,7 @@ import * as z from 'zod';
 import { VERSION } from '../../core/control/version.ts';
 import { DRIVER } from '../api/resources.ts';
 import { DriverError } from '../rules/error.ts';
-import { log } from '../runtime.ts';
-import { getErrorMessage } from '../../core/control/error.ts';
+import { explainError, log } from '../runtime.ts';
 
 type Method = (request: unknown) => object | undefined | Promise<object | undefined>;
 /** The methods of one gRPC service, by their names in the .proto file. */
@@ -61,7 +60,7 @@ function toHandler(method: string, run: Method): grpc.handleUnaryCall<unknown, o
       .then(
         (response) => reply(null, response ?? {}),
         (error: unknown) => {
-          const details = getErrorMessage(error);
+          const details = explainError(error);
           log.warn({ method }, details);
           // After UNAVAILABLE, a sidecar assumes that the call may still take effect, and repeats it.
           const code = error instanceof DriverError ? error.code : 'UNAVAILABLE';

@@ -3,8 +3,15 @@ import { DRIVER } from '../../../kubernetes/api/resources.ts';
 
 export const PODS = '/api/v1/namespaces/default/pods';
 
-/** Returns a PersistentVolume, its claim, and a pod on `nodeName` that has a controlling owner. */
-export function describeWorkload(name: string, nodeName: string): object[] {
+/**
+ * Returns a PersistentVolume, its claim, and a pod on `nodeName` that has a controlling owner.
+ * @param foreign the names of further PersistentVolumes of the pod, which belong to another driver
+ */
+export function describeWorkload(
+  name: string,
+  nodeName: string,
+  ...foreign: readonly string[]
+): object[] {
   const accessModes = ['ReadWriteOnce'];
   const size = { storage: '32Mi' };
   const owner = { apiVersion: 'apps/v1', kind: 'StatefulSet', name, uid: '1', controller: true };
@@ -19,9 +26,22 @@ export function describeWorkload(name: string, nodeName: string): object[] {
     Pod: {
       nodeName,
       containers: [{ name, image: 'none' }],
-      volumes: [{ name, persistentVolumeClaim: { claimName: name } }],
+      volumes: [name, ...foreign].map((claimName) => ({
+        name: claimName,
+        persistentVolumeClaim: { claimName },
+      })),
     },
   };
   const metadata = { name, ownerReferences: [owner] };
-  return Object.entries(specs).map(([kind, spec]) => ({ apiVersion: 'v1', kind, metadata, spec }));
+  const others = foreign.map((other) => ({
+    kind: 'PersistentVolume',
+    metadata: { name: other },
+    spec: {
+      ...specs.PersistentVolume,
+      claimRef: { namespace: 'default', name: other },
+      csi: { driver: 'other.example.com', volumeHandle: name },
+    },
+  }));
+  const own = Object.entries(specs).map(([kind, spec]) => ({ kind, metadata, spec }));
+  return [...others, ...own].map((object) => ({ apiVersion: 'v1', ...object }));
 }

@@ -83,6 +83,40 @@ describe('a volume', () => {
     await finish(second, name);
   });
 
+  it("leaves a pod with another driver's volume, and lists no PersistentVolumes to find that out", async () => {
+    const claim = {
+      'csi.storage.k8s.io/pvc/name': 'mixed',
+      'csi.storage.k8s.io/pvc/namespace': 'default',
+    };
+    const { cluster, first, second } = await createInUse('mixed', { parameters: claim });
+    const setForeignMode = (mode: string) =>
+      cluster.send('PATCH', '/api/v1/persistentvolumes/foreign', { spec: { accessModes: [mode] } });
+    const countLists = async (): Promise<{ pods: number; pvs: number }> => {
+      const page = await cluster.api.kubectl('get', '--raw', '/metrics');
+      const count = (resource: string): number => {
+        const line = `^apiserver_request_total.*resource="${resource}",scope="cluster".*"LIST".* (\\d+)$`;
+        return Number(new RegExp(line, 'm').exec(page)?.[1]);
+      };
+      return { pods: count('pods'), pvs: count('persistentvolumes') };
+    };
+    await cluster.api.apply(...describeWorkload('mixed', first.name, 'foreign'));
+    await first.powerOff();
+    await cluster.waitUntil('the claim has the event', async () =>
+      /FailoverWaits .*another driver/.test(await cluster.api.kubectl('describe', 'pvc', 'mixed')),
+    );
+    const before = await countLists();
+    await cluster.waitUntil(
+      'three more attempts',
+      async () => (await countLists()).pods >= before.pods + 3,
+    );
+    // The cache starts again with a list after 30 quiet seconds.
+    expect((await countLists()).pvs - before.pvs).toBeLessThan(2);
+    await setForeignMode('ReadWriteMany');
+    await expectFilled(await failOverTo(second, 'mixed'), 1);
+    expect(await cluster.send('GET', `${PODS}/mixed`)).toBeUndefined();
+    await finish(second, 'mixed');
+  });
+
   it('refuses a stale leg until a listed leg returns, or the loss is accepted (scenario 5)', async () => {
     const { cluster, first, second, path } = await createInUse('stale');
     const makeSecondStale = async (device: string, byte: number) => {

@@ -5,7 +5,14 @@ import type { V1Lease } from '@kubernetes/client-node';
 
 import { call } from '../../../cli/client/connection.ts';
 import { needs } from '../../support/capabilities.ts';
-import { CUSTOM, expectFilled, EXT4, fill, useCluster } from '../../support/kubernetes/fixture.ts';
+import {
+  CUSTOM,
+  expectFilled,
+  EXT4,
+  fill,
+  retry,
+  useCluster,
+} from '../../support/kubernetes/fixture.ts';
 import type { TestNode } from '../../support/kubernetes/fixture.ts';
 import { describeWorkload, PODS } from '../../support/kubernetes/workload.ts';
 import { startDaemon } from '../../support/process/programs.ts';
@@ -157,6 +164,34 @@ describe('a sick node', () => {
     await expectFilled(await first.use('kept'), 1);
     await first.release('kept');
     await cluster.deleteVolumes('kept');
+  });
+
+  it('works under a name of 253 characters, and gets the first leg if the scheduler chooses it', async () => {
+    const cluster = getCluster();
+    const [, , node] = cluster.nodes;
+    const { name } = node;
+    const longName = `${'z.'.repeat(126)}z`;
+    await node.leave();
+    await node.join(longName);
+    await cluster.recover();
+    const info = await node.call<{ accessibleTopology: { segments: object } }>('NodeGetInfo', {});
+    // The kubelet does this when it registers the driver.
+    const labels = info.accessibleTopology.segments;
+    await cluster.send('PATCH', `/api/v1/nodes/${longName}`, { metadata: { labels } });
+    const accessibilityRequirements = { preferred: [info.accessibleTopology] };
+    const request = { ...cluster.toCreateRequest('long', { legs: 1 }), accessibilityRequirements };
+    await retry(() => cluster.call('CreateVolume', request));
+    expect(await listLegNodes('long')).toEqual([longName]);
+    await cluster.waitUntil('the node has a guard', async () => {
+      const pods = await cluster.send<{ items: object[] }>(
+        'GET',
+        `${PODS}?fieldSelector=spec.nodeName=${longName}`,
+      );
+      return pods?.items.length === 1;
+    });
+    await cluster.deleteVolumes('long');
+    await node.leave();
+    await node.join(name);
   });
 
   it('does not use an older copy of a disk, under its old name or under a new one', async () => {
