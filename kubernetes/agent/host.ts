@@ -11,6 +11,7 @@ import { DriverError } from '../rules/error.ts';
 import { log } from '../runtime.ts';
 import { listMounts, type Mount } from '../../daemon/host/os/mounts.ts';
 import { runProgram } from '../../daemon/host/os/programs.ts';
+import { MKFS_COMMANDS } from './mkfs.ts';
 
 /** The longest time that dmiod allows I/O to wait for a restart of the daemon. */
 const DEAD_CONNECTION_SECONDS = 86_400;
@@ -157,9 +158,7 @@ export async function formatIfBlank(device: string, type: 'ext4' | 'xfs'): Promi
       'FAILED_PRECONDITION',
       `refusing to run mkfs, because ${device} holds unknown data`,
     );
-  // A new volume is empty, so the initial discard would only keep the legs busy.
-  if (type === 'xfs') await run('mkfs.xfs', '-q', '-f', '-K', device);
-  else await run('mkfs.ext4', '-q', '-F', '-b', '4096', '-m', '0', '-E', 'nodiscard', device);
+  await run(...MKFS_COMMANDS[type], device);
 }
 
 async function readHead(device: string): Promise<Buffer> {

@@ -8,6 +8,7 @@ import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { Daemon } from '../../../kubernetes/agent/host.ts';
+import { toLeaseName } from '../../../kubernetes/api/names.ts';
 import {
   API_VERSION,
   DRIVER,
@@ -26,6 +27,7 @@ import { ApiServer } from './api-server.ts';
 import { callCsi, CsiError } from './csi-client.ts';
 import { ApiProxy } from './proxy.ts';
 import { TcpRelay, type PortRule } from './relay.ts';
+import { IMAGE_PATH } from './tools.ts';
 import { listMounts } from '../../../daemon/host/os/mounts.ts';
 
 export const MIB = 2 ** 20;
@@ -134,7 +136,7 @@ export class TestNode {
 
   /** Lets the Lease expire early, unless the agent renews it. */
   async shortenLease(leaseDurationSeconds: number): Promise<void> {
-    const path = `/apis/coordination.k8s.io/v1/namespaces/default/leases/dmiod-node-${this.name}`;
+    const path = `/apis/coordination.k8s.io/v1/namespaces/default/leases/${toLeaseName(this.name)}`;
     await this.cluster.send('PATCH', path, { spec: { leaseDurationSeconds } });
   }
 
@@ -169,7 +171,12 @@ export class TestNode {
       dmio: DMIO,
     };
     const args = Object.entries(flags).map(([flag, value]) => `--${flag}=${value}`);
-    this.agentProcess = await start(dir, [PROGRAM, 'agent', ...args], kubeconfig);
+    this.agentProcess = await start(
+      dir,
+      [PROGRAM, 'agent', ...args],
+      kubeconfig,
+      `PATH=${IMAGE_PATH}`,
+    );
     this.processes.push(this.agentProcess);
   }
 

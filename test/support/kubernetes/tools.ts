@@ -6,6 +6,7 @@ import { existsSync, readFileSync } from 'node:fs';
 import { homedir } from 'node:os';
 import { join } from 'node:path';
 
+import { CHILD_ENV } from '../process/run.ts';
 import { buildSearchPath, findExecutable } from '../requirements.ts';
 import { ROOT } from '../root.ts';
 
@@ -58,3 +59,6 @@ function install(source: 'conda' | 'debian'): void {
     throw new Error(`cannot install the ${source} packages in ${TOOLS_DIR}:\n${stdout}${stderr}`);
   }
 }
+
+/** A PATH with which the programs of this machine behave like those in the driver's image. */
+export const IMAGE_PATH = `${ROOT}/test/support/kubernetes/bin:${CHILD_ENV.PATH}`;
