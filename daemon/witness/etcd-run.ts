@@ -1,10 +1,10 @@
 /**
  * Identifies the *run*, that is the process lifetime, of an etcd member by its ID and its start time.
  *
- * etcd does not store its start time. For each request, it adds the ticks between the boot and its start to the boot time
- * in /proc/stat (`ProcStat.StartTime` of prometheus/procfs). A step of the clock moves the boot time by whole seconds
- * (`getboottime64` in Linux), and so gives the same process another name. The Date header moves with the clock too, so
- * the *age* of the process is unaffected, and this host can place the start on its own monotonic clock.
+ * etcd does not store its start time. For each request, it adds the ticks between the boot and its start to the boot
+ * time in /proc/stat (`ProcStat.StartTime` of prometheus/procfs). A step of the clock moves the boot time by whole
+ * seconds (`getboottime64` in Linux), and so gives the same process another name. The Date header moves with the clock
+ * too, so the *age* of the process is unaffected, and this host can place the start on its own monotonic clock.
  *
  * Taking a restart for a step could give a restored backup a vote, whereas the opposite mistake only delays a failover
  * until the next agreement. Anything short of proof therefore counts as a restart.

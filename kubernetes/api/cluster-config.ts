@@ -18,6 +18,7 @@ type Handler = Parameters<Dispatcher['dispatch']>[1];
 
 const serviceAccount = z.object({ config: z.object({ tokenFile: z.string() }) });
 
+/** A KubeConfig whose requests use the current token, and follow no redirect. */
 export class ClusterConfig extends k8s.KubeConfig {
   override createDispatcherOptions(
     cluster: k8s.Cluster | null,

@@ -15,8 +15,8 @@ interface Page<T> {
 export type ListPage<T> = (page: { limit?: number; _continue?: string }) => Promise<Page<T>>;
 
 /**
- * Returns all items, which the server takes from one snapshot. If etcd has compacted that snapshot before the last page,
- * a single request replaces all pages, as in `ListPager.List` of client-go, because another attempt could expire again.
+ * Returns all items, which the server takes from one snapshot. If etcd has compacted that snapshot before the last
+ * page, a single request replaces all pages, as in `ListPager.List` of client-go, because new pages could expire too.
  */
 export async function listAll<T>(listPage: ListPage<T>): Promise<Page<T>> {
   let page = await listPage({ limit: PAGE_SIZE });

@@ -4,8 +4,8 @@
  */
 
 /**
- * Describes a reply to a request for `url`, or returns null if the reply is no redirect. The text names only the scheme,
- * host and port of the new location, because the other parts of a URL can contain a secret.
+ * Describes a reply to a request for `url`, or returns null if the reply is no redirect. The text names only the
+ * scheme, host and port of the new location, because the other parts of a URL can contain a secret.
  * @param location the reply's Location header
  */
 export function describeRedirect(

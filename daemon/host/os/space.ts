@@ -12,8 +12,8 @@ export interface Space {
 }
 
 /**
- * Returns the space of a filesystem. The counts are in units of `f_frsize` (statvfs(3)). `f_bsize` is only the preferred
- * size of a transfer, and can be much larger on FUSE and virtiofs.
+ * Returns the space of a filesystem. The counts are in units of `f_frsize` (statvfs(3)). `f_bsize` is only the
+ * preferred size of a transfer, and can be much larger on FUSE and virtiofs.
  */
 export function toSpace({ frsize, blocks, bfree, bavail }: StatsFs): Space {
   const totalBytes = blocks * frsize;
