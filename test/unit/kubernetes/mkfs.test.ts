@@ -17,13 +17,13 @@ function format(type: keyof typeof MKFS_COMMANDS, ...env: readonly string[]): st
   return path;
 }
 
-it('gives XFS only features that Linux 5.4 has', () => {
+it('gives XFS only features that Linux 5.10 has', () => {
   const fd = openSync(format('xfs'), 'r');
   const superblock = Buffer.alloc(512);
   readSync(fd, superblock);
   closeSync(fd);
   // The offsets and bits are those of `struct xfs_dsb` in fs/xfs/libxfs/xfs_format.h.
-  const [FINOBT, REFLINK, FTYPE, SPINODES] = [1, 4, 1, 2];
+  const [FINOBT, REFLINK, INOBTCNT, FTYPE, SPINODES, BIGTIME] = [1, 4, 8, 1, 2, 8];
   expect({
     version: superblock.readUInt16BE(100) & 0xf,
     compat: superblock.readUInt32BE(208),
@@ -33,8 +33,8 @@ it('gives XFS only features that Linux 5.4 has', () => {
   }).toEqual({
     version: 5,
     compat: 0,
-    roCompat: FINOBT | REFLINK,
-    incompat: FTYPE | SPINODES,
+    roCompat: FINOBT | REFLINK | INOBTCNT,
+    incompat: FTYPE | SPINODES | BIGTIME,
     logIncompat: 0,
   });
 });
