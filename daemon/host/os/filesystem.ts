@@ -1,6 +1,6 @@
 // Identifies the filesystem or disk on which an open file is stored, and creates directories.
 
-import { type BigIntStats, type StatsFs, existsSync, mkdirSync, statSync } from 'node:fs';
+import { type BigIntStats, existsSync, mkdirSync, statSync } from 'node:fs';
 import { statfs } from 'node:fs/promises';
 import { dirname } from 'node:path';
 import { ignore, isSystemError } from '../../../core/base/expected-errors.ts';
@@ -35,11 +35,6 @@ export function isRemoteFilesystem(fsMagic: number): boolean {
 /** Returns true for tmpfs and ramfs, which have no disk behind the page cache. */
 export function isInMemoryFilesystem(fsMagic: number): boolean {
   return fsMagic === 0x01021994 || fsMagic === 0x858458f6;
-}
-
-/** Returns the space that backups and growing snapshot stores leave free: 10%, but at most 10 GiB. */
-export function getReserveBytes({ blocks, bsize }: StatsFs): number {
-  return Math.min(10 * 2 ** 30, Math.floor((blocks * bsize) / 10));
 }
 
 export async function readStorage(fd: number, stats: BigIntStats): Promise<Storage> {
