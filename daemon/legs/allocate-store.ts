@@ -13,6 +13,7 @@ import { ControlError } from '../../core/control/error.ts';
 import { openErrorToControlError } from '../host/files/classify-open-error.ts';
 import type { FileDevice } from '../host/files/file-device.ts';
 import { preallocateFile } from './preallocate.ts';
+import { FALLOC_FL } from '../host/os/syscalls.ts';
 import { toSpace } from '../host/os/space.ts';
 
 export interface FileGrowth {
@@ -35,12 +36,14 @@ export async function allocateStore(
   alternative = 'use a smaller --snapshot-space',
 ): Promise<void> {
   const neededBytes = sectorsToBytes(endSector - startSector);
+  const refusing: FileDevice[] = [];
   try {
     for (const { file } of files) {
       // Look first, because a failing fallocate fills the filesystem, if only for a moment.
       const errno = (await hasFreeSpace(file, neededBytes))
         ? await file.allocate(startSector, endSector)
         : ERRNO.ENOSPC;
+      if (errno === ERRNO.EOPNOTSUPP) refusing.push(file);
       if (errno === ERRNO.OK || errno === ERRNO.EOPNOTSUPP) continue;
       throw new ControlError(
         errno === ERRNO.ENOSPC ? 'no-space' : 'io',
@@ -54,6 +57,8 @@ export async function allocateStore(
     throw error;
   }
   await extendFiles(files);
+  // NFS refuses FALLOC_FL_KEEP_SIZE (`nfs42_fallocate`), and so can allocate only now. It is too late to fail.
+  for (const file of refusing) await file.allocate(startSector, endSector, FALLOC_FL.ALLOCATE);
 }
 
 /**
@@ -76,6 +81,7 @@ export async function extendFiles(
     await file.extend(sectors).catch((error: unknown) => {
       throw openErrorToControlError(error);
     });
+    if (preallocate) await preallocateFile(file, sectors);
   }
 }
 

@@ -27,7 +27,8 @@ export async function preallocateLegs(legs: OpenLegs, paths: Iterable<string>): 
 }
 
 /**
- * Allocates the first `sectors` of a file, also beyond its end, without changing its size.
+ * Allocates the first `sectors` of a file, also beyond its end, without changing its size. NFS cannot
+ * allocate beyond the end (`nfs42_fallocate`), so a caller repeats the call after it has extended the file.
  * @throws ControlError with code `io`
  */
 export async function preallocateFile(file: FileDevice, sectors: number): Promise<void> {
@@ -50,9 +51,9 @@ async function allocate(file: FileDevice, sectors: number): Promise<number> {
   const stats = await file.runCall((fd) => stat(`/proc/self/fd/${fd}`));
   const neededBytes = sectorsToBytes(sectors) - stats.blocks * STAT_BLOCK_BYTES;
   if (space.totalBytes > 0 && neededBytes > space.freeBytes) return ERRNO.ENOSPC;
-  return file.allocate(
-    0,
-    sectors,
-    sectors > file.sectors ? FALLOC_FL.KEEP_SIZE : FALLOC_FL.ALLOCATE,
-  );
+  if (sectors > file.sectors) {
+    const errno = await file.allocate(0, sectors, FALLOC_FL.KEEP_SIZE);
+    if (errno !== ERRNO.EOPNOTSUPP) return errno;
+  }
+  return file.allocate(0, Math.min(sectors, file.sectors), FALLOC_FL.ALLOCATE);
 }
