@@ -387,16 +387,17 @@ export class RegionScrubber
   }
 
   /**
-   * Returns true if another leg has supplied the chunk, and either all errors were slow or the chunk is down to
-   * 4 KiB. A smaller write could fail, because a 512e disk or the page cache must first read the rest of the
-   * bad block (`__block_write_begin_int`).
+   * Returns true if another leg has supplied the chunk, and either all errors were slow or the chunk is down to one
+   * checksum block. A smaller write could fail, because a 512e disk or the page cache must first read the rest of
+   * the bad block (`__block_write_begin_int`). Without checksums, that rest could be the only correct copy.
    */
   private mayRewriteChunk(): boolean {
     const { legs, errors, knownErrors, sector, sectors } = this.comparison;
     if (!this.canWrite || this.mirror.badBlocks.overlaps(sector, sectors)) return false;
     const failed = legs.filter((_, legIndex) => errors[legIndex] !== ERRNO.OK);
     if (failed.length === legs.length) return false;
-    return sectors <= CHECKSUM_BLOCK_SECTORS || failed.every((leg) => knownErrors.has(leg));
+    const isOneBlock = this.arbiter !== null && sectors === CHECKSUM_BLOCK_SECTORS;
+    return isOneBlock || failed.every((leg) => knownErrors.has(leg));
   }
 
   /** Where the readable legs fail their checksums, the unreadable leg may hold the only good copy. */
