@@ -50,6 +50,13 @@ const PROBE_BAD_SECTORS = `
     dmsetup message bad 0 removebadblock $sector
   done`;
 
+/** udev must not read a suspended device-mapper device, which would hang, and must remember that it is a leg. */
+const PROBE_SUSPENDED = `
+  udevadm settle; dmsetup suspend large
+  timeout 60 udevadm trigger --settle /dev/mapper/large
+  udevadm info /dev/mapper/large | grep -x 'E: ID_FS_TYPE=dmiod_member'
+  dmsetup resume large`;
+
 const USE_WITHOUT_DMIOD = `${CONTENTS}
   fails command -v dmio
   modprobe -a xfs btrfs; udevadm settle
@@ -76,7 +83,7 @@ afterEach(() => guest.destroy());
 
 it('keeps a system without dmiod from using ext4, XFS, Btrfs, LVM and LUKS on a disk, but lets it read the data', async () => {
   guest = new Guest('label', { legBytes: 64 * 2 ** 20, disks: 5 });
-  const script = FILL_MIRRORS + BACK_UP_ONTO_ITSELF + PROBE_BAD_SECTORS;
+  const script = FILL_MIRRORS + BACK_UP_ONTO_ITSELF + PROBE_BAD_SECTORS + PROBE_SUSPENDED;
   expect((await guest.boot(script, { orderly: true })).code).toBe(0);
   // Without its copy-on-write file, the guest starts from the image that lacks dmiod.
   rmSync(guest.root);
