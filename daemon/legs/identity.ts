@@ -31,7 +31,7 @@ export function identifyFile({ ino, birthtimeNs, dev }: BigIntStats): string {
   return `file:${ino}:${birthtimeNs > 0n ? birthtimeNs : `on ${dev}`}`;
 }
 
-/** Identifies a disk by its device number and, since Linux 5.15, the kernel's disk sequence number (diskseq). */
+/** Identifies a disk by its device number and the kernel's disk sequence number (diskseq). */
 function identifyDisk({ rdev }: BigIntStats): string {
   const number = formatDeviceNumber(rdev);
   const sys = `/sys/dev/block/${number}`;
@@ -50,7 +50,9 @@ const UNSTABLE_INODE_FS_TYPES: readonly number[] = [0x4d44, 0x2011bab0, 0x657355
  * The key of a file is its inode number and birth time in nanoseconds, provided that the filesystem
  * preserves both. The key of a disk is its WWID, serial number or device-mapper UUID, and the key
  * of an NBD export is its address. Returns the empty string if there is no such identifier, as for
- * a loop device or a disk without a serial number.
+ * a loop device, or a disk on usb-storage, which skips the VPD pages (drivers/usb/storage/scsiglue.c).
+ *
+ * Equal keys do not prove that two disks are the same, because a USB bridge may report one ID for every disk.
  */
 export async function readPersistentKey(device: LegDevice): Promise<string> {
   if (device instanceof RemoteLeg) return `export ${device.exportKey}`;

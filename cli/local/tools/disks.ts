@@ -5,6 +5,7 @@ import { formatDeviceNumber } from '../../../core/base/device-number.ts';
 import { isOperationalError } from '../../../core/base/expected-errors.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { findMountPoint, listMounts } from '../../../daemon/host/os/mounts.ts';
+import { findNvmeDrive } from '../../../daemon/host/os/nvme.ts';
 import { tryReadFile } from '../../../daemon/host/os/try-read.ts';
 
 /**
@@ -25,16 +26,26 @@ export function describeSharedDisks(legs: readonly string[]): string[] {
     );
 }
 
-/** Returns the paths of a leg's disks. The file behind a loop device stands for a disk. */
 function nameDisks(leg: string): string[] {
   try {
-    return findBlockDevices(leg)
-      .flatMap((device) => listDisks(device, (file) => [file]))
-      .map((disk) => (disk.startsWith('/sys/') ? `/dev/${basename(disk)}` : disk));
+    return findBlockDevices(leg).flatMap(nameDrives);
   } catch (error) {
     if (!isOperationalError(error)) throw error;
     return [];
   }
+}
+
+/**
+ * Returns the paths of the drives below a block device. The controller stands for all namespaces of an NVMe drive, and
+ * the file behind a loop device stands for a drive.
+ */
+export function nameDrives(sysfsPath: string): string[] {
+  const files: string[] = [];
+  const disks = listDisks(sysfsPath, (file) => {
+    files.push(file);
+    return [];
+  });
+  return [...disks.map((disk) => `/dev/${findNvmeDrive(disk) ?? basename(disk)}`), ...files];
 }
 
 /** Returns the sysfs directories of the disks below a file or a block device. */
@@ -66,7 +77,10 @@ function findBlockDevices(path: string): string[] {
  */
 export function listDisks(sysfsPath: string, resolveLoop = listDisksOfPath): string[] {
   const directory = realpathSync(sysfsPath);
-  if (existsSync(join(directory, 'partition'))) return listDisks(dirname(directory), resolveLoop);
+  // A hardware partition of an eMMC is a disk inside the main one (mmc_blk_alloc_part).
+  const isPart =
+    existsSync(join(directory, 'partition')) || /^mmcblk\d+(boot|gp)\d+$/.test(basename(directory));
+  if (isPart) return listDisks(dirname(directory), resolveLoop);
   const backingFile = tryReadFile(join(directory, 'loop/backing_file'));
   if (backingFile !== undefined) return resolveLoop(backingFile);
   const lower = listEntries(join(directory, 'slaves'));

@@ -147,9 +147,14 @@ async function readSuperblock(path: string): Promise<Superblock | undefined> {
  * Returns the disks and partitions of this host. Omits empty devices, `attached` devices with their
  * partitions, and devices that another one is stacked on, such as the paths of a multipath device.
  */
-function listBlockDevices(attached: readonly string[]): readonly string[] {
+export function listBlockDevices(
+  attached: readonly string[],
+  sysfsDir = SYSFS_BLOCK_DIR,
+): readonly string[] {
   const isCandidate = (name: string): boolean => {
-    const dir = join(SYSFS_BLOCK_DIR, name);
+    const dir = join(sysfsDir, name);
+    // A path of native NVMe multipath has no device node (GENHD_FL_HIDDEN in device_add_disk).
+    if (tryReadFile(join(dir, 'hidden')) === '1') return false;
     if (attached.includes(`/dev/${name.replace(/p\d+$/, '')}`)) return false;
     try {
       const isEmpty = Number(readFileSync(join(dir, 'size'), 'utf8')) === 0;
@@ -161,7 +166,7 @@ function listBlockDevices(attached: readonly string[]): readonly string[] {
     }
   };
   // sysfs writes a slash in a device name, as in cciss/c0d0, as an exclamation mark.
-  return listDirectory(SYSFS_BLOCK_DIR)
+  return listDirectory(sysfsDir)
     .filter(isCandidate)
     .map((name) => `/dev/${name.replaceAll('!', '/')}`);
 }

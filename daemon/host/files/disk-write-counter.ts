@@ -4,11 +4,14 @@
  */
 
 /* eslint-disable no-restricted-syntax -- reads only /sys, /proc, /dev and the inode of a local file */
-import { existsSync, fstatSync, readFileSync, statSync } from 'node:fs';
+import { existsSync, fstatSync, readFileSync, realpathSync, statSync } from 'node:fs';
+import { dirname } from 'node:path';
 
 import { formatDeviceNumber } from '../../../core/base/device-number.ts';
 import { isSystemError } from '../../../core/base/expected-errors.ts';
 import { listMounts } from '../os/mounts.ts';
+import { listNvmePaths } from '../os/nvme.ts';
+import { tryReadFile } from '../os/try-read.ts';
 
 /**
  * The zero-based fields of /sys/dev/block/MAJOR:MINOR/stat that count completed writes, discards
@@ -20,7 +23,7 @@ const COMPLETED_IO_FIELDS = [4, 11, 15];
 export class DiskWriteCounter {
   private readonly fd: number;
   private readonly sysfsDir: string;
-  private path: string | undefined;
+  private dir: string | undefined;
 
   constructor(fd: number, sysfsDir = '/sys/dev/block') {
     this.fd = fd;
@@ -28,33 +31,39 @@ export class DiskWriteCounter {
   }
 
   /**
-   * Returns the number of writes, discards and flushes that the disk has completed for all
-   * processes. Returns 0 if there are no statistics, as on tmpfs or a network filesystem.
+   * Returns a number that grows with each write, discard and flush that the disk completes for any
+   * process. Returns 0 if there are no statistics, as on tmpfs or a network filesystem.
    */
   count(): number {
     try {
-      this.path ??= this.findStatPath();
-      const fields = readFileSync(this.path, 'ascii').trim().split(/\s+/);
-      return COMPLETED_IO_FIELDS.reduce((sum, field) => sum + Number(fields[field] ?? 0), 0);
+      this.dir ??= realpathSync(this.findDir());
+      // Linux 6.1 counts the I/O of a multipath NVMe namespace only on its paths (it lacks nvme_mpath_start_request).
+      const paths = [this.dir, dirname(this.dir)].flatMap(listNvmePaths);
+      return [this.dir, ...paths].reduce((sum, dir) => sum + countCompleted(dir), 0);
     } catch (error) {
       if (!isSystemError(error)) throw error;
       return 0;
     }
   }
 
-  private findStatPath(): string {
+  private findDir(): string {
     const stats = fstatSync(this.fd, { bigint: true });
-    const path = this.toStatPath(stats.isBlockDevice() ? stats.rdev : stats.dev);
+    const path = this.toDir(stats.isBlockDevice() ? stats.rdev : stats.dev);
     // If sysfs has no entry for the device number, use the source device of the mount instead,
     // because filesystems such as btrfs report an anonymous device number.
     return existsSync(path)
       ? path
-      : this.toStatPath(statSync(findMountSource(this.fd), { bigint: true }).rdev);
+      : this.toDir(statSync(findMountSource(this.fd), { bigint: true }).rdev);
   }
 
-  private toStatPath(device: bigint): string {
-    return `${this.sysfsDir}/${formatDeviceNumber(device)}/stat`;
+  private toDir(device: bigint): string {
+    return `${this.sysfsDir}/${formatDeviceNumber(device)}`;
   }
+}
+
+function countCompleted(sysfsDir: string): number {
+  const fields = tryReadFile(`${sysfsDir}/stat`)?.split(/\s+/) ?? [];
+  return COMPLETED_IO_FIELDS.reduce((sum, field) => sum + Number(fields[field] ?? 0), 0);
 }
 
 function findMountSource(fd: number): string {

@@ -77,7 +77,11 @@ export function listDiskUsers(sysfsDir: string, root = '/'): readonly string[] {
 }
 
 function listWithPartitions(sysfsDir: string): readonly string[] {
-  const partitions = tryReadDir(sysfsDir).filter((entry) => entry.startsWith(basename(sysfsDir)));
+  // The directory of an eMMC also contains separate disks, such as mmcblk0boot0 (mmc_blk_alloc_part).
+  const disk = basename(sysfsDir);
+  const partitions = tryReadDir(sysfsDir).filter(
+    (entry) => entry.startsWith(disk) && /^p?\d+$/.test(entry.slice(disk.length)),
+  );
   return [sysfsDir, ...partitions.map((entry) => join(sysfsDir, entry))];
 }
 
