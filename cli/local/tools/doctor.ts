@@ -22,6 +22,7 @@ import { toWitness } from '../../../daemon/service/config/peers.ts';
 import { checkWitness } from '../../../daemon/witness/check.ts';
 import type { HostCheck } from './host-check.ts';
 import { checkLvm, installLvmFilter } from './lvm-check.ts';
+import { isKernelAtLeast } from '../../../daemon/host/os/kernel-version.ts';
 import { findProgram } from '../../../daemon/host/os/programs.ts';
 import { tryReadFile } from '../../../daemon/host/os/try-read.ts';
 
@@ -119,20 +120,13 @@ function checkNativeCalls(): HostCheck {
   }
 }
 
-/**
- * Warns if a kernel release such as `6.1.0-18-amd64` is older than 5.7. Only since Linux 5.7 does
- * the nbd driver resend in-flight requests after a reconnect even if the device has only one
- * connection.
- */
+/** Warns if a kernel release such as `6.1.0-18-amd64` is older than the oldest one that the tests boot. */
 export function checkKernelVersion(kernelRelease: string): HostCheck {
-  const [, major, minor] = /^(\d+)\.(\d+)/.exec(kernelRelease) ?? [];
-  const isSufficient = Number(major) > 5 || (Number(major) === 5 && Number(minor) >= 7);
   return makeCheck(
     'kernel',
-    isSufficient ? 'ok' : 'warn',
+    isKernelAtLeast(kernelRelease, 6, 1) ? 'ok' : 'warn',
     `Linux ${kernelRelease}`,
-    'upgrade to Linux 5.7 or later, or attach with --connections 2: with one ' +
-      'connection, older kernels fail in-flight I/O when the daemon is killed',
+    'upgrade to Linux 6.1 or later, because dmiod is not tested on older kernels',
   );
 }
 
@@ -216,7 +210,7 @@ function checkIoFlusher(): HostCheck {
     name,
     'warn',
     finding,
-    'run dmiod with CAP_SYS_RESOURCE (as dmiod.service does) on Linux 5.6 or later',
+    'run dmiod with CAP_SYS_RESOURCE (as dmiod.service does)',
   );
 }
 

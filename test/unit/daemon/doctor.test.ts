@@ -4,10 +4,9 @@ import { checkKernelVersion, checkWatermarkBoost } from '../../../cli/local/tool
 
 it.each([
   ['6.1.0-18-amd64', 'ok'],
-  ['5.10.0', 'ok'],
-  ['5.7.0-rc1', 'ok'],
-  ['5.6.19', 'warn'],
-  ['4.19.0-26-amd64', 'warn'],
+  ['7.0.0-rc1', 'ok'],
+  ['6.0.19', 'warn'],
+  ['5.15.0-26-amd64', 'warn'],
   ['unknown', 'warn'],
 ])('rates Linux %s as %s', (release, verdict) => {
   expect(checkKernelVersion(release)).toMatchObject({
