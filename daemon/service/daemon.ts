@@ -14,7 +14,7 @@ import { selectEngine, type EngineName, type EngineOption } from '../engine/urin
 import { createCommandHandler, allowOnlyStatusCommands } from './commands/dispatch.ts';
 import { Attachments } from '../nbd/attach/attachments.ts';
 import { BootAttachments } from '../nbd/attach/boot-attachments.ts';
-import { reconfigureNbd } from '../nbd/attach/netlink.ts';
+import { reconfigureNbd } from '../nbd/attach/driver.ts';
 import { NbdSysfs } from '../nbd/attach/nbd-sysfs.ts';
 import { getAttachStatePath } from '../nbd/attach/attach-state.ts';
 import {
@@ -197,8 +197,7 @@ export class Daemon {
     });
     this.handover = new Handover(this.manager, {
       getAccessRules: (name) => this.network.devices[name],
-      onResized: (name) =>
-        void this.attachments.propagateSize(name, exports.find(name)?.sizeBytes ?? 0),
+      onResized: (name) => void this.attachments.propagateSize(name),
     });
     this.witness = new Witness(this.manager, {
       takeOver: (forwarder, host, epoch) => takeWithWitness(this.services, forwarder, host, epoch),
@@ -496,7 +495,7 @@ export class Daemon {
     // The volumes stay with this host, because the daemon may only be restarting.
     const departure = new Departure(this.manager, null, () => (this.peerAnswers += 1));
     await departure.withdrawLegs();
-    this.attachments.stop();
+    await withChangeTimeout(this.attachments.stop());
     await this.server.close(drainMs, async () => {
       const ownClients = findOwnClients(this.manager.listOpenLegs(), this.addresses);
       for (const name of [...ownClients.keys()].reverse())

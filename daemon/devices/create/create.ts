@@ -7,7 +7,7 @@ import { PAGE_SIZE, SECTOR_SIZE } from '../../../core/base/units.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { checkOptions, NEW_DEVICE_OPTIONS, resolveOptions } from '../../../core/control/options.ts';
 import { listSysfsDirs } from '../../nbd/attach/udev.ts';
-import { readQueueSettings } from '../../host/files/block-device-info.ts';
+import { readQueueSettings } from '../../nbd/attach/driver.ts';
 import { listImageUsers } from '../../host/files/holder.ts';
 import { getBlockBytes, blockSizeError, adaptLegsToBlockSize } from '../../legs/block-size.ts';
 import { getRecordedLegSizes } from '../../legs/grown-legs.ts';
@@ -180,7 +180,8 @@ async function keepSourceBlockSize(
   const paths = request.mirror ?? [];
   if (erasesLegs(request) && request.blockBytes === undefined) {
     // The nbd driver has a single block size. With 512, XFS and LUKS would write parts of physical blocks.
-    const physical = readQueueSettings(listSysfsDirs(legs.devices.values()), 'physical_block_size');
+    const disks = listSysfsDirs(legs.devices.values());
+    const physical = await readQueueSettings(disks, 'physical_block_size');
     const preferred = physical.some((bytes) => bytes >= PAGE_SIZE) ? PAGE_SIZE : SECTOR_SIZE;
     legs.blockBytes = Math.max(preferred, ...paths.map((path) => getBlockBytes(legs, path)));
     return false;

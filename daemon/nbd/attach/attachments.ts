@@ -39,6 +39,7 @@ import type { ExportTable } from '../../../core/export/export-table.ts';
 import type { ServedExport } from '../../../core/export/served-export.ts';
 import { setExemptFromFinalKill } from '../../host/os/final-kill.ts';
 import { describeError } from '../../host/os/system-error.ts';
+import { withTimeout } from '../../host/os/timing.ts';
 import { readAttachState, writeAttachState, type AttachedDevice } from './attach-state.ts';
 import {
   connectNbdDevice,
@@ -47,11 +48,11 @@ import {
   prepareHost,
   type ConnectContext,
 } from './connect.ts';
+import type { Reconfigure } from './driver.ts';
 import { takeEarlierError } from './earlier-error.ts';
 import { IoErrors } from './io-errors.ts';
 import { findManualAttachments, formatManualAttachment, type ManualAttachment } from './manual.ts';
 import { nbdPath, parseNbdIndex } from './nbd-sysfs.ts';
-import type { NbdReconfigure } from './netlink.ts';
 import { inheritQueueSettings, isWritebackProtected, protectWriteback } from './queue.ts';
 import { Reconnector } from './reconnector.ts';
 import {
@@ -69,6 +70,8 @@ import { markConnecting, publishAttachment, unmarkConnecting, withdrawAttachment
 const FIRST_INDEX = 100;
 /** The time that dmiod-attach@NAME.service gets to attach a device that has just started. */
 const BOOT_ATTACH_MS = 30_000;
+/** How long `dmio resize` waits for an nbd device whose I/O has stalled. */
+const RESIZE_WAIT_MS = 30_000;
 
 export interface AttachmentsOptions extends ConnectContext {
   readonly exports: ExportTable;
@@ -77,8 +80,7 @@ export interface AttachmentsOptions extends ConnectContext {
   readonly statePath: string;
   /** Returns the names of the devices that the host attaches at boot. */
   listBootAttachments(): Promise<readonly string[]>;
-  /** Reconfigures a connected /dev/nbdN through netlink. Returns 0 or an errno. */
-  reconfigure(change: NbdReconfigure): number;
+  readonly reconfigure: Reconfigure;
   /** Called when another program has disconnected `nbd`, the /dev/nbdN of the device `name`. */
   onForeignDisconnect(name: string, nbd: string): void;
   /** Called when I/O on `nbd`, the /dev/nbdN of the device `name`, has failed in the kernel. */
@@ -160,14 +162,15 @@ export class Attachments {
 
   /**
    * Stops making new connections, at shutdown. The nbd devices stay attached and recorded, and the
-   * kernel waits for the next daemon.
+   * kernel waits for the next daemon. Keep serving the connections until the promise resolves.
    */
-  stop(): void {
+  async stop(): Promise<void> {
     this.isStopped = true;
     for (const reconnector of this.reconnectors.values()) {
       reconnector.checkIo();
       reconnector.stop();
     }
+    await Promise.all([...this.reconnectors.values()].map((one) => one.waitForResize()));
   }
 
   // Attaching.
@@ -215,8 +218,8 @@ export class Attachments {
       const attached = await connectNbdDevice(this.options, index, exported, request, (byRequest) =>
         this.findByIndex(index)?.onConnectionClosed(byRequest),
       );
-      const timeoutWarning = this.applyTimeouts(attached);
       await this.record(attached);
+      const timeoutWarning = await this.applyTimeouts(attached);
       const lossWarning = await this.clearEarlierErrors(attached);
       const setupWarning = await finishSetup(attached, request);
       const warning = lossWarning ?? timeoutWarning ?? setupWarning;
@@ -293,8 +296,10 @@ export class Attachments {
    * fails as soon as the connections die. This method uses netlink, because nbd-client 3.24 has no
    * option for that timeout. Logs and returns a warning on failure, and returns null on success.
    */
-  private applyTimeouts({ index, timeoutSeconds, deadSeconds }: AttachedDevice): string | null {
-    const errno = this.options.reconfigure({ index, timeoutSeconds, deadSeconds });
+  private async applyTimeouts(attached: AttachedDevice): Promise<string | null> {
+    const { index, timeoutSeconds, deadSeconds } = attached;
+    const change = { index, timeoutSeconds, deadSeconds };
+    const errno = await this.options.reconfigure(change, () => !this.isGone(attached));
     if (errno === ERRNO.OK) return null;
     const warning =
       `${nbdPath(index)} will not survive a restart of the daemon: cannot set ` +
@@ -437,17 +442,18 @@ export class Attachments {
 
   /**
    * Tells the kernel that the device has grown, if the device is attached. The kernel announces the new
-   * size with a udev event. A failure is returned as a warning.
+   * size with a udev event. A failure is returned as a warning, and so is a resize that still waits for stalled I/O.
    */
-  propagateSize(name: string, sizeBytes: number): ResizeResult {
+  async propagateSize(name: string): Promise<ResizeResult> {
     const reconnector = this.find(name);
     if (reconnector === undefined) return { attached: [], warnings: [] };
     const path = nbdPath(reconnector.attached.index);
-    const errno = reconnector.setSize(sizeBytes);
+    const errno = await withTimeout(reconnector.updateSize(), RESIZE_WAIT_MS, null);
     if (errno === ERRNO.OK) return { attached: [path], warnings: [] };
     const warning =
-      `cannot resize ${path}: netlink returned ${errnoName(errno)}. Detach ` +
-      'the device and attach it again to apply the new size';
+      errno === null
+        ? `${path} does not have the new size yet, because its I/O has stalled. It grows when the I/O continues`
+        : `cannot resize ${path}: ${errnoName(errno)}. Detach the device and attach it again to apply the new size`;
     return { attached: [], warnings: [warning] };
   }
 

@@ -3,7 +3,6 @@
  * run. `index` is the N of /dev/nbdN.
  */
 import { constants, mkdtempSync, rmSync } from 'node:fs';
-import { open, type FileHandle } from 'node:fs/promises';
 import { join } from 'node:path';
 import { ControlError } from '../../../core/control/error.ts';
 import type { ServedExport } from '../../../core/export/served-export.ts';
@@ -15,6 +14,7 @@ import {
   DEFAULT_TIMEOUT_SECONDS,
   type AttachedDevice,
 } from './attach-state.ts';
+import { openNbd, type NbdFile } from './driver.ts';
 import {
   buildConnectArgs,
   hasCapSysAdmin,
@@ -139,14 +139,14 @@ async function connectWithRetries(
  * Opens /dev/nbd`index` with O_EXCL, which keeps it from being mounted until the file is closed.
  * @throws ControlError with code `busy` if the nbd device is in use, or `io` for other failures
  */
-export async function openExclusively(index: number): Promise<FileHandle> {
+export async function openExclusively(index: number): Promise<NbdFile> {
   const path = nbdPath(index);
   // udev may still have the nbd device open.
   await settleUdev();
   try {
     // Open read-only, because udev rescans a disk when a writer closes it, and this disk would be
     // gone by then.
-    return await open(path, constants.O_RDONLY | constants.O_EXCL);
+    return await openNbd(path, constants.O_RDONLY | constants.O_EXCL);
   } catch (error) {
     if (getErrorCode(error) !== 'EBUSY')
       throw new ControlError('io', `cannot open ${path}: ${describeError(error)}`);

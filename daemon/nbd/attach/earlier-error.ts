@@ -5,11 +5,12 @@
  * received the error (core/mirror/writeback-errors.ts). For a new attachment, that FLUSH would come from the
  * replay of a journal, and the mount would fail although the mirror works again.
  */
-import { open } from 'node:fs/promises';
+import { constants } from 'node:fs';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { fallBackOn, isSystemError } from '../../../core/base/expected-errors.ts';
 import { describeError } from '../../host/os/system-error.ts';
 import { withTimeout } from '../../host/os/timing.ts';
+import { openNbd } from './driver.ts';
 
 /** Flushes keep failing until the mirror has rewritten the affected regions. */
 const MAX_FLUSHES = 20;
@@ -30,7 +31,7 @@ export function takeEarlierError(path: string): Promise<string | null> {
 }
 
 async function flushRepeatedly(path: string): Promise<string | null> {
-  const file = await open(path, 'r');
+  const file = await openNbd(path, constants.O_RDONLY);
   let warning: string | null = null;
   try {
     for (let flushes = 0; flushes < MAX_FLUSHES; flushes += 1) {

@@ -1,6 +1,7 @@
 /**
  * Reads the state of the kernel's /dev/nbdN devices from /sys and /proc: whether a device is
  * connected, its size, and what is using it. `index` is always the N of /dev/nbdN.
+ * The synchronous methods must not read anything in queue/, where a read can block (driver.ts).
  */
 import { existsSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
@@ -8,6 +9,12 @@ import { join } from 'node:path';
 import { listDiskMounts, listDiskUsers } from '../../host/os/disk-users.ts';
 import { getErrorCode } from '../../host/os/system-error.ts';
 import { tryReadDir, tryReadFile } from '../../host/os/try-read.ts';
+import { readQueueSettings } from './driver.ts';
+
+/** The requests of an nbd device. `writes` includes discards and flushes. */
+export type NbdActivity = Readonly<
+  Record<'reads' | 'writes', { readonly inFlight: number; readonly completed: number }>
+>;
 
 /**
  * Returns 7 for `/dev/nbd7` or `nbd7`. Returns undefined for anything else, including a partition.
@@ -28,6 +35,9 @@ export function nbdPath(index: number): string {
 export class NbdSysfs {
   private readonly root: string;
   private readonly pids = new Map<number, number>();
+  /** The devices whose statistics were off at the last `refreshIoStatsSetting`. */
+  private readonly withoutIoStats = new Set<number>();
+  private readonly refreshing = new Set<number>();
 
   constructor(root = '/') {
     this.root = root;
@@ -74,12 +84,35 @@ export class NbdSysfs {
 
   /**
    * Returns the total duration of the device's finished requests, in milliseconds modulo 2^32, or null
-   * if the kernel keeps no statistics. This is `time_in_queue` in Documentation/block/stat.rst.
+   * if the kernel is known to keep no statistics. This is `time_in_queue` in Documentation/block/stat.rst.
    */
   readRequestTimeMs(index: number): number | null {
-    if (tryReadFile(this.path(`sys/block/nbd${index}/queue/iostats`)) !== '1') return null;
-    const field = tryReadFile(this.path(`sys/block/nbd${index}/stat`))?.split(/\s+/)[10];
-    return field === undefined ? null : Number(field);
+    return this.withoutIoStats.has(index) ? null : (this.readNumbers(index, 'stat')[10] ?? null);
+  }
+
+  /**
+   * Finds out for `readRequestTimeMs` whether the kernel keeps statistics. Does nothing while an earlier call
+   * is blocked. A reconnect must not wait for this, because the call may be waiting for that reconnect.
+   */
+  async refreshIoStatsSetting(index: number): Promise<void> {
+    if (this.refreshing.has(index)) return;
+    this.refreshing.add(index);
+    const [setting] = await readQueueSettings([this.path(`sys/block/nbd${index}`)], 'iostats');
+    this.refreshing.delete(index);
+    if (setting === 0) this.withoutIoStats.add(index);
+    else if (setting === 1) this.withoutIoStats.delete(index);
+  }
+
+  /** Returns the counters of Documentation/block/stat.rst. A device without statistics appears to be idle. */
+  readActivity(index: number): NbdActivity {
+    const stat = this.readNumbers(index, 'stat');
+    const sum = (...fields: number[]): number => fields.reduce((n, i) => n + (stat[i] ?? 0), 0);
+    const [reads = 0, writes = 0] = this.readNumbers(index, 'inflight');
+    return {
+      reads: { inFlight: reads, completed: sum(0) },
+      // Only the total in `stat` includes a request that waits for its flush.
+      writes: { inFlight: Math.max(writes, sum(8) - reads), completed: sum(4, 11, 15) },
+    };
   }
 
   listMounts(index: number): ReturnType<typeof listDiskMounts> {
@@ -100,6 +133,11 @@ export class NbdSysfs {
    */
   get bootId(): string {
     return tryReadFile(this.path('proc/sys/kernel/random/boot_id')) ?? '';
+  }
+
+  private readNumbers(index: number, name: 'stat' | 'inflight'): readonly number[] {
+    const text = tryReadFile(this.path(`sys/block/nbd${index}/${name}`));
+    return text?.split(/\s+/).map(Number) ?? [];
   }
 
   private path(path: string): string {

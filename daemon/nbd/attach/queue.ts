@@ -4,9 +4,8 @@
  * Also keeps the dirty pages of the nbd device from stalling a host that runs out of memory.
  */
 import { existsSync } from 'node:fs';
-import { writeFile } from 'node:fs/promises';
-import { readQueueSettings } from '../../host/files/block-device-info.ts';
 import { tryReadFile } from '../../host/os/try-read.ts';
+import { readQueueSettings, writeSetting } from './driver.ts';
 
 /** The driver's values in Linux 7.2. */
 const DEFAULT_REQUEST_KIB = 4096;
@@ -20,16 +19,16 @@ const REQUEST_UNIT_KIB = 128;
  * @throws Node's system error if sysfs cannot be written
  */
 export async function inheritQueueSettings(index: number, disks: readonly string[]): Promise<void> {
-  const requestKib = Math.min(DEFAULT_REQUEST_KIB, ...readQueueSettings(disks, 'max_sectors_kb'));
-  const readAheadKib = readQueueSettings(disks, 'read_ahead_kb');
+  const maxKib = await readQueueSettings(disks, 'max_sectors_kb');
+  const requestKib = Math.min(DEFAULT_REQUEST_KIB, ...maxKib);
+  const readAheadKib = await readQueueSettings(disks, 'read_ahead_kb');
   const settings = {
-    rotational: Math.max(0, ...readQueueSettings(disks, 'rotational')),
+    rotational: Math.max(0, ...(await readQueueSettings(disks, 'rotational'))),
     max_sectors_kb: Math.max(REQUEST_UNIT_KIB, requestKib - (requestKib % REQUEST_UNIT_KIB)),
     read_ahead_kb: readAheadKib.length > 0 ? Math.max(...readAheadKib) : DEFAULT_READ_AHEAD_KIB,
   };
-  // The writes must not block this thread, because the kernel first drains the device's requests.
   for (const [name, value] of Object.entries(settings))
-    await writeFile(`/sys/block/nbd${index}/queue/${name}`, String(value));
+    await writeSetting(`/sys/block/nbd${index}/queue/${name}`, String(value));
 }
 
 /**
@@ -49,7 +48,7 @@ const MAX_DIRTY_PERCENT = 20;
  * @throws Node's system error if a setting cannot be written
  */
 export async function protectWriteback(index: number): Promise<void> {
-  for (const [path, value] of listMissingSettings(index)) await writeFile(path, value);
+  for (const [path, value] of listMissingSettings(index)) await writeSetting(path, value);
 }
 
 /** Returns true if the settings of `protectWriteback` are in effect. */

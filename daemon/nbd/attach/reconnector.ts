@@ -10,10 +10,11 @@ import { errnoName, ERRNO } from '../../../core/base/errno.ts';
 import type { Log } from '../../../core/base/ports.ts';
 import type { ExportTable } from '../../../core/export/export-table.ts';
 import type { NbdServer } from '../server/server.ts';
-import type { NbdReconfigure } from './netlink.ts';
+import type { Reconfigure } from './driver.ts';
 import { nbdPath, type NbdSysfs } from './nbd-sysfs.ts';
 import type { AttachedDevice } from './attach-state.ts';
 import type { IoErrors } from './io-errors.ts';
+import { resizeNbdDevice } from './resize.ts';
 import { Socket } from 'node:net';
 import { CLIENT_FLAG, OPTION, OPTION_MAGIC } from '../../../core/nbd/proto.ts';
 import { getSocketFd } from '../server/socket-handoff.ts';
@@ -45,8 +46,7 @@ export interface ReconnectorOptions {
   readonly sysfs: NbdSysfs;
   readonly log: Log;
   readonly ioErrors: Pick<IoErrors, 'checkOutage' | 'recordConnected'>;
-  /** Reconfigures a connected /dev/nbdN through netlink. Returns 0 or an errno. */
-  reconfigure(change: NbdReconfigure): number;
+  readonly reconfigure: Reconfigure;
   /** Called when `Reconnector.attached` has changed, so that the change can be saved. */
   onChange(): void;
   /** Called when the kernel no longer has the attachment. The callee must call `stop`. */
@@ -61,7 +61,7 @@ export interface ReconnectorOptions {
 export class Reconnector {
   /**
    * The attachment's settings, such as the N of /dev/nbdN, the export name, the size and the number
-   * of connections. `setSize` replaces this object.
+   * of connections. `updateSize` replaces this object.
    */
   attached: AttachedDevice;
   /**
@@ -81,6 +81,8 @@ export class Reconnector {
   /** Set if no reconnect can succeed. The reconnector then only waits for the attachment to end. */
   private hasGivenUp = false;
   private isStopped = false;
+  /** The result of the `updateSize` that is in progress. */
+  private resizing: Promise<number> | null = null;
 
   /**
    * Starts a timer that periodically aborts the server's end of each connection that the kernel has
@@ -91,7 +93,9 @@ export class Reconnector {
     this.attached = attached;
     this.options = options;
     const { index, deadSeconds } = attached;
+    void options.sysfs.refreshIoStatsSetting(index);
     const poll = (): void => {
+      void options.sysfs.refreshIoStatsSetting(index);
       this.checkIo();
       options.server.dropHungUp(nbdPath(index));
     };
@@ -158,22 +162,56 @@ export class Reconnector {
     this.timer = null;
   }
 
+  /** Call this after `stop`. Resolves when no resize is in the kernel, where it would wait for this daemon's replies. */
+  async waitForResize(): Promise<void> {
+    await this.resizing;
+  }
+
   /**
-   * Sets the size of the nbd device after the export has grown. The kernel notifies the users of
-   * the nbd device. On success, updates `attached`, calls `onChange` and returns 0. On failure,
-   * logs a warning and returns the errno.
+   * Gives the nbd device the size of the export, which can take as long as its I/O stalls (resize.ts). The kernel
+   * notifies the users of the nbd device. On success, updates `attached`, calls `onChange` and returns 0. On
+   * failure, logs a warning and returns the errno.
    */
-  setSize(sizeBytes: number): number {
+  async updateSize(): Promise<number> {
+    // The export may have grown again since a resize in progress began.
+    while (this.resizing !== null) await this.resizing;
+    const sizeBytes = this.exportSizeBytes ?? this.attached.sizeBytes;
+    if (sizeBytes === this.attached.sizeBytes) return ERRNO.OK;
+    this.resizing = this.resize(sizeBytes).finally(() => (this.resizing = null));
+    return this.resizing;
+  }
+
+  private async resize(sizeBytes: number): Promise<number> {
     const { index, name } = this.attached;
-    const errno = this.options.reconfigure({ index, sizeBytes });
+    const { server, sysfs, reconfigure, log } = this.options;
+    const hasEnded = (): boolean => this.hasEnded() || this.isDisconnected || this.hasGivenUp;
+    const hasAllConnections = (): boolean => {
+      server.dropHungUp(nbdPath(index));
+      return this.attempts === 0 && this.missingConnections <= 0;
+    };
+    const target = { index, sysfs, reconfigure, hasEnded, hasAllConnections };
+    const errno = await resizeNbdDevice(target, sizeBytes);
     if (errno === ERRNO.OK) {
       this.attached = { ...this.attached, sizeBytes };
       this.options.onChange();
     } else {
       const fields = { device: name, nbd: nbdPath(index), errno: errnoName(errno) };
-      this.options.log.warn(fields, 'cannot resize the nbd device');
+      log.warn(fields, 'cannot resize the nbd device');
     }
     return errno;
+  }
+
+  private get exportSizeBytes(): number | undefined {
+    const { name, exportName = name } = this.attached;
+    return this.options.exports.find(exportName)?.sizeBytes;
+  }
+
+  private get isGone(): boolean {
+    return this.options.sysfs.readPid(this.attached.index) !== this.attached.pid;
+  }
+
+  private hasEnded(): boolean {
+    return this.isStopped || this.isGone;
   }
 
   private async reconnect(): Promise<void> {
@@ -200,10 +238,10 @@ export class Reconnector {
    */
   private async tryReconnect(): Promise<'done' | 'retry'> {
     const { attached, options } = this;
-    const { index, name, pid } = attached;
+    const { index, name } = attached;
     const nbd = nbdPath(index);
-    const { log, sysfs, exports } = options;
-    if (sysfs.readPid(index) !== pid) {
+    const { log } = options;
+    if (this.isGone) {
       options.onGone();
       return 'done';
     }
@@ -212,15 +250,13 @@ export class Reconnector {
     if (missingConnections <= 0) return 'done';
     // Retry later if the export is missing. An export is missing if its dmiod device failed to
     // start, and that device may still start while the kernel holds I/O.
-    const getExportSize = (): number | undefined =>
-      exports.find(attached.exportName ?? name)?.sizeBytes;
-    if (getExportSize() === undefined) return 'retry';
+    if (this.exportSizeBytes === undefined) return 'retry';
     this.attempts += 1;
     const opened = await this.openConnections(missingConnections);
     try {
       // Read the size again, because the export may have grown while the connections were being
       // opened.
-      const sizeBytes = getExportSize();
+      const sizeBytes = this.exportSizeBytes;
       if (opened.length < missingConnections || this.isStopped || sizeBytes === undefined)
         return 'retry';
       if (sizeBytes < this.attached.sizeBytes) {
@@ -232,10 +268,14 @@ export class Reconnector {
         return 'retry';
       }
       const { timeoutSeconds, deadSeconds } = attached;
-      const sockets = opened.map(({ fd }) => fd);
-      options.ioErrors.checkOutage(this.attached);
-      const errno = options.reconfigure({ index, timeoutSeconds, deadSeconds, sockets });
+      const change = { index, timeoutSeconds, deadSeconds, sockets: opened };
+      const errno = await options.reconfigure(change, () => {
+        if (this.hasEnded()) return false;
+        options.ioErrors.checkOutage(this.attached);
+        return true;
+      });
       this.offeredAtMs = performance.now();
+      if (this.hasEnded()) return 'retry';
       // NBD_CMD_DISC is lost if a reply hits the closed socket first, or if no daemon was running.
       // The refusal by nbd_genl_reconfigure is then the only sign of a disconnect.
       if (errno === ERRNO.EINVAL) this.reportDisconnect();
@@ -253,27 +293,27 @@ export class Reconnector {
         { device: name, nbd, connections: missingConnections },
         'reconnected the nbd device',
       );
-      if (sizeBytes > this.attached.sizeBytes) this.setSize(sizeBytes);
+      // The resize may need another reconnect, so this one must not wait for it.
+      if (this.resizing === null) void this.updateSize();
       return 'done';
     } finally {
-      // Close our descriptors immediately, so that this process cannot read replies that are meant
-      // for the kernel.
-      for (const connection of opened) connection.release();
+      // A connection that the kernel has taken stays open.
+      for (const fd of opened) systemCalls().close(fd);
     }
   }
 
-  private async openConnections(count: number): Promise<readonly LoopbackConnection[]> {
+  private async openConnections(count: number): Promise<readonly number[]> {
     const { server } = this.options;
     const { index, name, exportName = name } = this.attached;
-    const opened: LoopbackConnection[] = [];
+    const opened: number[] = [];
     while (opened.length < count) {
-      const connection = await openLoopbackConnection(exportName, (socket) => {
+      const fd = await openLoopbackConnection(exportName, (socket) => {
         void server
           .serve(socket, nbdPath(index))
           .then((byRequest) => this.onConnectionClosed(byRequest));
       });
-      if (connection === null) break;
-      opened.push(connection);
+      if (fd === null) break;
+      opened.push(fd);
     }
     return opened;
   }
@@ -297,26 +337,15 @@ const GREETING_BYTES = 18;
  */
 const EXPORT_REPLY_BYTES = 10;
 
-/** A connection that has completed the handshake and is ready to be passed to the kernel. */
-interface LoopbackConnection {
-  /** The descriptor of the client's end, which is passed to the kernel. */
-  readonly fd: number;
-  /**
-   * Closes this process's descriptor. If the kernel has taken the socket, the connection stays
-   * open.
-   */
-  release(): void;
-}
-
 /**
  * Opens a connection to the export `exportName` of this daemon. `serve` receives the server's end
- * and must start serving it. Returns null if no socket pair can be created or the handshake fails,
+ * and must start serving it. Returns the descriptor of the client's end, which the caller must close, or null if no socket pair can be created or the handshake fails,
  * for example because the export does not exist.
  */
 async function openLoopbackConnection(
   exportName: string,
   serve: (socket: Socket) => void,
-): Promise<LoopbackConnection | null> {
+): Promise<number | null> {
   const pair = systemCalls().socketPair();
   if (pair === undefined) return null;
   const [serverFd, clientFd] = pair;
@@ -325,11 +354,10 @@ async function openLoopbackConnection(
   serve(new Socket({ fd: serverFd, readable: true, writable: true, allowHalfOpen: true }));
   const isNegotiated = await negotiation;
   const fd = getSocketFd(socket);
-  if (!isNegotiated || fd === undefined) {
-    socket.destroy();
-    return null;
-  }
-  return { fd, release: () => socket.destroy() };
+  // Even a paused socket reads ahead, and would take replies that are meant for the kernel.
+  const duplicate = isNegotiated && fd !== undefined ? systemCalls().dup(fd) : -1;
+  socket.destroy();
+  return duplicate < 0 ? null : duplicate;
 }
 
 function handshake(socket: Socket, exportName: string): Promise<boolean> {
@@ -339,10 +367,6 @@ function handshake(socket: Socket, exportName: string): Promise<boolean> {
     let isOptionSent = false;
     const done = (isNegotiated: boolean): void => {
       clearTimeout(timer);
-      // Stop reading from the socket once the handshake has ended, because all further bytes belong
-      // to the kernel.
-      socket.pause();
-      socket.removeAllListeners('data');
       resolve(isNegotiated);
     };
     socket.on('error', () => done(false));

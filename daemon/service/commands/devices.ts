@@ -22,7 +22,7 @@ export const DEVICE_HANDLERS = {
   resize: async ({ name, reconnect, ...request }, { device, manager, attachments, signal }) => {
     const sizes = await resizeDevice(device, request, signal);
     manager.server.forwarding.dropForwarders(name);
-    const notified = attachments.propagateSize(name, sizes.sizeBytes);
+    const notified = await attachments.propagateSize(name);
     const closed = reconnect === true && {
       closedConnections: await manager.server.forceReconnect(name),
     };

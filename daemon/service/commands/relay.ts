@@ -187,7 +187,7 @@ const SHARED_HANDLERS: { readonly [C in RelayedCommandName]?: SharedHandler<C> }
         ...report,
         warnings: [...report.warnings, 'this host does not have the new size yet'],
       };
-    const { attached, warnings } = attachments.propagateSize(name, report.sizeBytes);
+    const { attached, warnings } = await attachments.propagateSize(name);
     const closed = reconnect === true && {
       closedConnections:
         (report.closedConnections ?? 0) + (await manager.server.forceReconnect(name)),

@@ -4,11 +4,12 @@
 import { appendFileSync, mkdirSync, readFileSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
 
+import { ERRNO } from '../../../core/base/errno.ts';
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { Export } from '../../../core/export/export.ts';
 import { ExportTable } from '../../../core/export/export-table.ts';
 import { Attachments } from '../../../daemon/nbd/attach/attachments.ts';
-import { NbdSysfs } from '../../../daemon/nbd/attach/nbd-sysfs.ts';
+import { NbdSysfs, type NbdActivity } from '../../../daemon/nbd/attach/nbd-sysfs.ts';
 import type { NbdReconfigure } from '../../../daemon/nbd/attach/netlink.ts';
 import { readAttachState, writeAttachState } from '../../../daemon/nbd/attach/attach-state.ts';
 import { NbdServer } from '../../../daemon/nbd/server/server.ts';
@@ -38,7 +39,7 @@ beforeEach(() => {
 
 afterEach(async () => {
   for (const { attachments, server } of started.splice(0)) {
-    attachments.stop();
+    await attachments.stop();
     await server.close(0);
   }
   for (const fd of kernelFds.splice(0)) systemCalls().close(fd);
@@ -53,6 +54,7 @@ function createAttachments(
   reconfigures: NbdReconfigure[],
   errors: string[] = [],
   atBoot: readonly string[] = [],
+  sysfs = new NbdSysfs(root),
 ): Attachments {
   const loop = createNodeLoop();
   const exports = new ExportTable();
@@ -62,18 +64,19 @@ function createAttachments(
   const attachments = new Attachments({
     server,
     exports,
-    sysfs: new NbdSysfs(root),
+    sysfs,
     log: { ...SILENT_LOG, error: (_, message) => errors.push(message) },
     socketDir: root,
     onForeignDisconnect: (name, nbd) => errors.push(`${name} lost ${nbd}`),
     onFailedIo: (name, nbd) => errors.push(`${name} failed I/O on ${nbd}`),
     statePath,
     listBootAttachments: () => Promise.resolve(atBoot),
-    reconfigure: (change) => {
+    reconfigure: (change, confirm) => {
+      if (!confirm()) return Promise.resolve(ERRNO.ECANCELED);
       reconfigures.push(change);
       // Keep the connections open, as the kernel does.
       kernelFds.push(...(change.sockets ?? []).map((fd) => systemCalls().dup(fd)));
-      return 0;
+      return Promise.resolve(ERRNO.OK);
     },
   });
   started.push({ attachments, server });
@@ -134,6 +137,61 @@ describe('after a restart', () => {
     rmSync(join(root, 'sys/block/nbd0/pid'));
     await pollUntil(() => readRecordedSize() === undefined);
     expect(errors.at(-1)).toBe('data lost /dev/nbd0');
+  });
+});
+
+describe('a resize, which blocks all reconnects until the requests in flight have ended,', () => {
+  /** Counts the samples of a device whose reads complete, and which has a write in flight while `isStalled`. */
+  class StallingSysfs extends NbdSysfs {
+    samples = 0;
+    isStalled = false;
+    override readActivity(): NbdActivity {
+      this.samples += 1;
+      const writes = { inFlight: this.isStalled ? 1 : 0, completed: 0 };
+      return { reads: { inFlight: 1, completed: this.samples }, writes };
+    }
+  }
+
+  /** Restores an attachment that is too small and has no connection, and starts to resize it. */
+  function startResize(isStalled: boolean) {
+    writeRecordWithSize(SIZE_BYTES / 2);
+    const reconfigures: NbdReconfigure[] = [];
+    const sysfs = Object.assign(new StallingSysfs(root), { isStalled });
+    const attachments = createAttachments(reconfigures, [], [], sysfs);
+    attachments.loadState();
+    const waitForSamples = (): Promise<unknown> => {
+      const goal = sysfs.samples + 4;
+      return pollUntil(() => sysfs.samples >= goal || reconfigures.some((one) => one.sizeBytes));
+    };
+    const listSizes = () => reconfigures.map(({ sizeBytes }) => sizeBytes ?? 'sockets');
+    const resized = attachments.propagateSize('data');
+    return { attachments, sysfs, resized, waitForSamples, listSizes };
+  }
+
+  it('waits for the reconnect', async () => {
+    const { attachments, resized, waitForSamples, listSizes } = startResize(false);
+    await waitForSamples();
+    attachments.reconnectAll();
+    expect(await resized).toEqual({ attached: ['/dev/nbd0'], warnings: [] });
+    expect(listSizes()).toEqual(['sockets', SIZE_BYTES]);
+  });
+
+  it('waits for stalled writes, although reads complete', async () => {
+    const { attachments, sysfs, resized, waitForSamples, listSizes } = startResize(true);
+    attachments.reconnectAll();
+    await pollUntil(() => listSizes().length > 0);
+    await waitForSamples();
+    expect(listSizes()).toEqual(['sockets']);
+    sysfs.isStalled = false;
+    await resized;
+    expect(readRecordedSize()).toBe(SIZE_BYTES);
+  });
+
+  it('is left to the next daemon at a stop', async () => {
+    const { attachments, resized, listSizes } = startResize(true);
+    await attachments.stop();
+    expect(await resized).toMatchObject({ attached: [] });
+    expect(listSizes()).toEqual([]);
   });
 });
 

@@ -20,13 +20,14 @@ const ATTACHED = {
 };
 const path = join(root, 'attached-io.json');
 let nowMs = 0;
+let sysfs: NbdSysfs;
 
 function setRequestTime(ms: number): void {
   writeFakeFile('sys/block/nbd0/stat', `  1 2 3 4 5 6 7 8 0 10 ${ms} 12 13 14 15 16 17\n`);
 }
 
 function startDaemon(): IoErrors {
-  const options = { path, sysfs: new NbdSysfs(root), log: SILENT_LOG, nowMs: () => nowMs };
+  const options = { path, sysfs, log: SILENT_LOG, nowMs: () => nowMs };
   const ioErrors = new IoErrors({
     ...options,
     formatRecovery: () => 'recover',
@@ -50,7 +51,7 @@ function restartAfter(outageSeconds: number, requestSeconds: number, fromMs = 10
 beforeEach(() => {
   rmSync(path, { force: true });
   writeFakeFile('proc/sys/kernel/random/boot_id', 'boot-1\n');
-  writeFakeFile('sys/block/nbd0/queue/iostats', '1\n');
+  sysfs = new NbdSysfs(root);
 });
 
 it.each([
@@ -65,8 +66,9 @@ it('detects a failure although the total in the statistics has wrapped around', 
   expect(restartAfter(310, 300, 2 ** 32 - 5).findRecovery('data')).toBe('recover');
 });
 
-it('assumes a failure after a long outage if the kernel keeps no statistics', () => {
+it('assumes a failure after a long outage if the kernel keeps no statistics', async () => {
   writeFakeFile('sys/block/nbd0/queue/iostats', '0\n');
+  await sysfs.refreshIoStatsSetting(0);
   expect(restartAfter(310, 0).findRecovery('data')).toBe('recover');
 });
 

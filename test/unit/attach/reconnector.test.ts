@@ -4,6 +4,7 @@
  */
 
 import { once } from 'node:events';
+import { writeSync } from 'node:fs';
 import { Socket } from 'node:net';
 
 import { ERRNO } from '../../../core/base/errno.ts';
@@ -23,6 +24,11 @@ import { NO_STORES } from '../../support/nbd/no-stores.ts';
 
 const ATTACHED = { index: 0, name: 'data', sizeBytes: 4096, pid: 812 };
 
+function createSysfs(readPid: NbdSysfs['readPid']): NbdSysfs {
+  const sysfs: Partial<NbdSysfs> = { readPid, refreshIoStatsSetting: () => Promise.resolve() };
+  return sysfs as NbdSysfs;
+}
+
 /**
  * Returns the memory device `data`, an NBD server that exports the device, and the other services
  * that a Reconnector needs. The fake sysfs always reports /dev/nbd0 as connected by the expected
@@ -33,9 +39,7 @@ function serveData() {
   const exports = new ExportTable();
   const device = new MemoryDevice({ loop, sectors: 8 });
   exports.add(new Export({ name: 'data', device }));
-  const sysfs = { readPid: () => ATTACHED.pid } satisfies Partial<
-    Record<keyof NbdSysfs, unknown>
-  > as unknown as NbdSysfs;
+  const sysfs = createSysfs(() => ATTACHED.pid);
   const ignore = (): void => undefined;
   const services = {
     exports,
@@ -76,7 +80,7 @@ it('replaces a connection that is lost while another one is being replaced', asy
           liveConnections = 1;
           reconnector.scheduleReconnect();
         }
-        return 0;
+        return Promise.resolve(ERRNO.OK);
       },
     },
   );
@@ -98,7 +102,7 @@ it('replaces a connection that the kernel timed out while its requests are still
       server,
       reconfigure: ({ sockets = [] }) => {
         for (const fd of sockets) kernelSockets.push(new Socket({ fd: calls.dup(fd) }));
-        return 0;
+        return Promise.resolve(ERRNO.OK);
       },
     },
   );
@@ -126,23 +130,51 @@ it('replaces a connection that the kernel timed out while its requests are still
 it('reports a disconnect when the kernel refuses a connection, and then only waits for the last close', async () => {
   const { server, services } = serveData();
   const calls: string[] = [];
-  const pids = [ATTACHED.pid, ATTACHED.pid];
-  await new Promise<void>((onGone) => {
-    new Reconnector(
-      { ...ATTACHED, connections: 1, timeoutSeconds: 10, deadSeconds: 300 },
-      {
-        ...services,
-        server,
-        sysfs: { readPid: () => pids.pop() ?? null } as unknown as NbdSysfs,
-        reconfigure: () => {
-          calls.push('refused');
-          return ERRNO.EINVAL;
-        },
-        onForeignDisconnect: () => calls.push('reported'),
-        onGone,
+  let laterChecks = 0;
+  const gone = Promise.withResolvers<undefined>();
+  const reconnector = new Reconnector(
+    { ...ATTACHED, connections: 1, timeoutSeconds: 10, deadSeconds: 300 },
+    {
+      ...services,
+      server,
+      sysfs: createSysfs(() => (calls.length > 1 && ++laterChecks > 2 ? null : ATTACHED.pid)),
+      reconfigure: () => {
+        calls.push('refused');
+        return Promise.resolve(ERRNO.EINVAL);
       },
-    ).scheduleReconnect();
-  });
+      onForeignDisconnect: () => calls.push('reported'),
+      onGone: () => gone.resolve(undefined),
+    },
+  );
+  reconnector.scheduleReconnect();
+  await gone.promise;
+  reconnector.stop();
   await server.close(0);
   expect(calls).toEqual(['refused', 'reported']);
+});
+
+it('leaves all replies to the kernel while the netlink call has not returned', async () => {
+  const { server, services } = serveData();
+  const offered = Promise.withResolvers<number>();
+  const returned = Promise.withResolvers<number>();
+  const reconnector = new Reconnector(
+    { ...ATTACHED, connections: 1, timeoutSeconds: 10, deadSeconds: 300 },
+    {
+      ...services,
+      server,
+      reconfigure: ({ sockets: [fd = -1] = [] }) => {
+        offered.resolve(fd);
+        return returned.promise;
+      },
+    },
+  );
+  reconnector.scheduleReconnect();
+  const fd = await offered.promise;
+  writeSync(fd, encodeRequest({ type: COMMAND.READ, length: 512 }));
+  // The fake kernel reads rarely, so that any reader in the daemon would come first.
+  await pollUntil(() => systemCalls().receive(fd, new Uint8Array(1024)) > 0, { intervalMs: 50 });
+  expect(reconnector.hasConnection).toBe(false);
+  reconnector.stop();
+  returned.resolve(ERRNO.OK);
+  await server.close(0);
 });

@@ -14,7 +14,7 @@ import type { CommandName, CommandArgs } from '../../../core/control/commands.ts
 const manager = createDeviceManager();
 /** The names of the devices for which a forced detach was requested. */
 const dropped: string[] = [];
-/** The arguments of each request to pass a new size to the kernel: device name and bytes. */
+/** The arguments of each request to pass a new size to the kernel. */
 const sizeUpdates: unknown[] = [];
 const attachments: Partial<Attachments> = {
   listNbdPaths: (name) => (name === 'low' ? ['/dev/nbd0'] : []),
@@ -27,7 +27,7 @@ const attachments: Partial<Attachments> = {
   forgetIoErrors: () => undefined,
   propagateSize: (...args) => {
     sizeUpdates.push(args);
-    return { attached: [], warnings: [] };
+    return Promise.resolve({ attached: [], warnings: [] });
   },
 };
 const sendCommand = <C extends CommandName>(command: C, args: CommandArgs<C>) =>
@@ -41,7 +41,7 @@ it('resize propagates the size to attachments', async () => {
   await create('data');
   truncateSync(join(dir, 'data'), 8192);
   await sendCommand('resize', { name: 'data' });
-  expect(sizeUpdates).toEqual([['data', 8192]]);
+  expect(sizeUpdates).toEqual([['data']]);
 });
 
 it('attach of a failed device reports the reason and the next command', async () => {
