@@ -12,7 +12,8 @@ type Row = readonly [name: string, script: string];
  *
  * - `start_load` starts fio, which writes and verifies /dev/nbd0 at a low rate, because the guest has one CPU.
  * - `check_load` waits for further I/O, and fails if fio has ended or the kernel has failed a request.
- * - `flooded COMMAND` runs the command while a reader keeps the queue full.
+ * - `flooded COMMAND` runs the command while a reader keeps the queue full. The reader has the highest priority,
+ *   because on one CPU the daemon would otherwise empty the queue before it does anything else.
  * - `has_size MIB` succeeds if /dev/nbd0 has that size.
  * - `use_engine ENGINE` restarts dmiod with that engine, and with the rest of its config file from standard input.
  * - `other ARGS` runs dmio for the second daemon.
@@ -20,6 +21,7 @@ type Row = readonly [name: string, script: string];
  * dmio gets a timeout, so that a deadlock fails its own step instead of the whole guest.
  */
 export const BUSY_HELPERS = `
+  set -o errtrace
   dmio() { timeout 120 dmio "$@"; }
   other() { dmio --control /run/other/control.sock "$@"; }
   wait_for_requests() {
@@ -36,10 +38,10 @@ export const BUSY_HELPERS = `
   }
   check_load() { wait_for_requests 8; kill -0 $load; fails grep 'I/O error, dev nbd0' <(dmesg); }
   flooded() {
-    fio --name=flood --filename=/dev/nbd0 --ioengine=libaio --direct=1 --rw=randread --size=1M --iodepth=16 \\
-      --time_based --runtime=1h --output=/dev/null &
+    nice -n -20 fio --name=flood --filename=/dev/nbd0 --ioengine=libaio --direct=1 --rw=randread --bs=512k \\
+      --size=8M --iodepth=16 --time_based --runtime=1h --output=/dev/null &
     local flood=$!
-    wait_for_requests 500
+    wait_for_requests 200
     "$@"
     kill $flood; wait $flood || true
   }
