@@ -162,7 +162,7 @@ export class Reconnector {
     this.timer = null;
   }
 
-  /** Call this after `stop`. Resolves when no resize is in the kernel, where it would wait for this daemon's replies. */
+  /** Call this after `stop`. Resolves when no resize is in the kernel, where it would wait for our replies. */
   async waitForResize(): Promise<void> {
     await this.resizing;
   }
@@ -339,8 +339,9 @@ const EXPORT_REPLY_BYTES = 10;
 
 /**
  * Opens a connection to the export `exportName` of this daemon. `serve` receives the server's end
- * and must start serving it. Returns the descriptor of the client's end, which the caller must close, or null if no socket pair can be created or the handshake fails,
- * for example because the export does not exist.
+ * and must start serving it. Returns the descriptor of the client's end, which the caller must close.
+ * Returns null if no socket pair can be created or the handshake fails, for example because the export
+ * does not exist.
  */
 async function openLoopbackConnection(
   exportName: string,

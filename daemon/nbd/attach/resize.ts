@@ -2,9 +2,10 @@
  * Sets the size of a connected /dev/nbdN at a moment when that is safe.
  *
  * In Linux 6.12 and later, `nbd_set_size` (drivers/block/nbd.c) waits for the requests in flight, and no nbd device
- * of the host can be reconnected meanwhile (driver.ts). Suppose that a request waits for a lost peer. The kernel closes
- * its connection after the request timeout. The request then waits for a reconnect, the reconnect for the resize, and the
- * resize for the request, until the dead-connection timeout fails all I/O. Running on another thread does not prevent that.
+ * of the host can be reconnected meanwhile (driver.ts). Suppose that a request waits for a lost peer. The kernel
+ * closes its connection after the request timeout. The request then waits for a reconnect, the reconnect for the
+ * resize, and the resize for the request, until the dead-connection timeout fails all I/O. Running on another thread
+ * does not prevent that.
  *
  * The size is therefore sent only while the nbd device has all of its connections, and its requests are
  * being answered. A stall or a crash that begins at that very moment remains a risk, because the

@@ -26,7 +26,8 @@ export const BUSY_HELPERS = `
   other() { dmio --control /run/other/control.sock "$@"; }
   wait_for_requests() {
     local reads writes goal=
-    while read -r reads _ _ _ writes _ < /sys/block/nbd0/stat; ((reads + writes < \${goal:=$((reads + writes + $1))})); do
+    while read -r reads _ _ _ writes _ < /sys/block/nbd0/stat
+      ((reads + writes < \${goal:=$((reads + writes + $1))})); do
       kill -0 $load; sleep 0.05
     done
   }
@@ -155,7 +156,7 @@ export function listOneHostSteps(engine: Engine, connections: number): Step[] {
   return [...toSteps(title, create, rows, connections), remove];
 }
 
-/** Returns the steps for a volume on two hosts, which must be the last of their boot. A second daemon is the other host. */
+/** Returns the steps for a volume on two hosts, which must come last. A second daemon is the other host. */
 export function listTwoHostSteps(engine: Engine, connections: number): Step[] {
   const create = `
     (umask 077; echo ${'5a'.repeat(32)} > /etc/dmiod/peers.key)
