@@ -3,7 +3,6 @@
 import { existsSync } from 'node:fs';
 import { readFile } from 'node:fs/promises';
 import { formatDeviceNumber } from '../../../core/base/device-number.ts';
-import { ignore } from '../../../core/base/expected-errors.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { Storage } from '../os/filesystem.ts';
@@ -30,16 +29,14 @@ export interface BlockDeviceInfo {
  */
 export async function readBlockDeviceInfo(rdev: bigint): Promise<BlockDeviceInfo> {
   const directory = `/sys/dev/block/${formatDeviceNumber(rdev)}`;
-  // A partition has no queue directory, so fall back to that of the whole disk.
-  const readLimit = async (name: string): Promise<number> =>
-    (await readNumber(`${directory}/queue/${name}`).catch(ignore(['ENOENT']))) ??
-    readNumber(`${directory}/../queue/${name}`);
-  const [sectors, readOnly, blockSize, discardBytes, zeroBytes] = await Promise.all([
+  const queue = `${findWholeDisk(directory)}/queue`;
+  const [sectors, readOnly, blockSize, discardBytes, zeroBytes, zoned] = await Promise.all([
     readNumber(`${directory}/size`),
     readNumber(`${directory}/ro`),
-    readLimit('logical_block_size'),
-    readLimit('discard_max_bytes'),
-    readLimit('write_zeroes_max_bytes'),
+    readNumber(`${queue}/logical_block_size`),
+    readNumber(`${queue}/discard_max_bytes`),
+    readNumber(`${queue}/write_zeroes_max_bytes`),
+    readFile(`${queue}/zoned`, 'ascii'),
   ]);
   return {
     sizeBytes: sectors * SECTOR_SIZE,
@@ -48,7 +45,7 @@ export async function readBlockDeviceInfo(rdev: bigint): Promise<BlockDeviceInfo
     hasDiscard: discardBytes > 0,
     hasWriteZeroes: zeroBytes > 0,
     zeroingAllocates: zeroesWithoutUnmap(directory),
-    isZoned: readQueueSetting(directory, 'zoned') === 'host-managed',
+    isZoned: zoned.trim() === 'host-managed',
   };
 }
 
@@ -57,7 +54,7 @@ export async function readBlockDeviceInfo(rdev: bigint): Promise<BlockDeviceInfo
  * `sd_config_write_same` sets that bit only for a disk that reports LBPRZ, which QEMU's disks do not.
  */
 function zeroesWithoutUnmap(directory: string): boolean {
-  const disk = tryReadFile(`${directory}/partition`) === undefined ? directory : `${directory}/..`;
+  const disk = findWholeDisk(directory);
   const list = (name: string): string[] =>
     tryReadDir(`${disk}/${name}`).map((entry) => `${disk}/${name}/${entry}`);
   return (
@@ -66,16 +63,9 @@ function zeroesWithoutUnmap(directory: string): boolean {
   );
 }
 
-function readQueueSetting(directory: string, name: string): string | undefined {
-  return tryReadFile(`${directory}/queue/${name}`) ?? tryReadFile(`${directory}/../queue/${name}`);
-}
-
-/**
- * Returns the value of queue/`name` for each of `disks`, which are the sysfs directories of disks or
- * partitions. Omits the disks that have been disconnected.
- */
-export function readQueueSettings(disks: readonly string[], name: string): readonly number[] {
-  return disks.flatMap((directory) => readQueueSetting(directory, name) ?? []).map(Number);
+/** A partition has no queue or device directory of its own. */
+function findWholeDisk(directory: string): string {
+  return tryReadFile(`${directory}/partition`) === undefined ? directory : `${directory}/..`;
 }
 
 async function readNumber(path: string): Promise<number> {
