@@ -41,6 +41,7 @@ import { BufferRef, type IoOrigin } from '../block/buffer-ref.ts';
 import { hasData, REQ_FLAG, REQ_OP, type ReqOp } from '../block/op.ts';
 import { RangeLockRequest, type RangeLockOwner } from '../block/range-lock.ts';
 import { REPLY_STYLE, type ReplyStyle } from '../nbd/chunk.ts';
+import { toDeviceFailure } from '../nbd/errno.ts';
 import { COMMAND, COMMAND_FLAG, LIMIT } from '../nbd/proto.ts';
 import type { RequestHeader } from '../nbd/wire.ts';
 import type { Export } from './export.ts';
@@ -589,7 +590,7 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
       // Report success if the device does not support DISCARD, because TRIM is only a hint.
       if (this.op === REQ_OP.DISCARD) errno = 0;
     }
-    this.error = errno;
+    this.error = toDeviceFailure(errno);
     if (errno !== 0 && this.type !== COMMAND.FLUSH) this.errorOffset = this.getErrorOffset();
     this.finish();
   }

@@ -44,3 +44,13 @@ export function toNbdError(errno: number, type: number, flags: number): NbdError
       return NBD_ERROR.EIO;
   }
 }
+
+/**
+ * Returns the errno to report for a valid request that the device has failed. A disk can fail with the errnos
+ * below (`blk_status_to_errno`), from which a client would conclude that its request was wrong and changed nothing.
+ */
+export function toDeviceFailure(errno: number): number {
+  const isRefusal =
+    errno === ERRNO.EINVAL || errno === ERRNO.EOVERFLOW || errno === ERRNO.EOPNOTSUPP;
+  return isRefusal || errno === ERRNO.ENOMEM ? ERRNO.EIO : errno;
+}

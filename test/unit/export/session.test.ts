@@ -7,6 +7,7 @@ import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { DEFAULT_NEGOTIATED } from '../../../core/nbd/negotiated.ts';
 import { COMMAND, COMMAND_FLAG, LIMIT } from '../../../core/nbd/proto.ts';
+import { DISK_ERRNO_NAMES } from '../../support/disk-errnos.ts';
 import { toHex } from '../../support/util/hex.ts';
 import { encodeRequest } from '../../support/nbd/messages.ts';
 import {
@@ -126,6 +127,18 @@ describe('oversized requests', () => {
 });
 
 describe('a device that', () => {
+  it.each(DISK_ERRNO_NAMES)(
+    'fails a WRITE with %s does not make the request look invalid',
+    (name) => {
+      const fixture = new SessionFixture();
+      const client = fixture.connect();
+      fixture.device.fault = () => ERRNO[name];
+      client.send(encodeRequest({ type: WRITE, cookie: 1 }, filledBytes(4096, 7)));
+      fixture.run();
+      expect(formatReplies(client)).toEqual([name === 'ENOSPC' ? '1 ENOSPC' : '1 EIO']);
+    },
+  );
+
   it('times out on a READ is sent the READ again, even if it has already released the buffer', () => {
     const fixture = new SessionFixture();
     const client = fixture.connect();
