@@ -39,17 +39,17 @@ it('fails a leg with write errors under traffic without client errors, and shows
     '--iodepth=16',
   );
   await waitUntil(({ connections }) => connections > 0);
-  leg.injectFault();
+  const errno = leg.injectFault();
   await waitUntil(({ legs }) => (legs[1]?.errors.write ?? 0) > 0);
   expect(new Set(await clients.stop())).toEqual(new Set([0]));
   const { state, legs } = await status();
   expect(state).toBe('degraded');
   expect(legs[0]).toMatchObject({ state: 'in-sync', errors: NO_LEG_ERRORS });
-  expect(legs[1]).toMatchObject({ state: 'failed', cause: { code: 'io-error', errno: 'EIO' } });
+  expect(legs[1]).toMatchObject({ state: 'failed', cause: { code: 'io-error', errno } });
   expect(legs[1]?.outOfSyncBytes).toBeGreaterThan(0);
   // Exit code 10 means that a device is degraded.
   expect(dmio(sandbox.dir, 'status', '--check').code).toBe(10);
-  expect(ok('status', 'data')).toMatch(/write\s+error:\s+EIO/);
+  expect(ok('status', 'data')).toMatch(new RegExp(`write\\s+error:\\s+${errno}`));
 });
 
 it('reports the unreadable sectors that a scrub has rewritten', async () => {
@@ -82,16 +82,16 @@ it('finishes a rebuild without checksums after the printed command has given up 
   expect([qemuIo('read -P 7 0 50k'), qemuIo('read -P 0 50k 512')]).toEqual([0, 0]);
 });
 
-it('treats a leg that returns EIO for every read at startup as missing', async () => {
+it('treats a leg that fails every read at startup as missing', async () => {
   const leg = await createFaultyLeg(sandbox.dir, 'bad', 'pread', 8);
   const daemon = await startDaemon(sandbox.dir);
   const legs = ['--mirror', 'good.img', leg.path, '--cache', 'none'];
   ok('create', 'data', ...legs, '--size', '8M', '--assume-clean');
   expect(await daemon.stop()).toBe(0);
-  leg.injectFault();
+  const errno = leg.injectFault();
   await startDaemon(sandbox.dir);
   expect((await status()).legs.map(({ state }) => state)).toEqual(['in-sync', 'missing']);
-  expect((await status()).legs[1]?.reason).toContain('returned an I/O error');
+  expect((await status()).legs[1]?.reason).toContain(`cannot be read: ${errno}`);
 });
 
 describe('a leg on a full filesystem', () => {

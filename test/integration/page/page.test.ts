@@ -175,7 +175,7 @@ it('shows a leg failure under load promptly, replaces the leg from a dialog, and
     });
     return { after };
   }, `[data-leg='${leg.path}'][data-state=failed]`);
-  leg.injectFault();
+  leg.injectFault('EIO');
   await sandbox.waitForStatus('data', ({ state }) => state === 'degraded');
   const before = (await getRequestTimes(page)).length;
   expect(await shown.evaluate(({ after }) => after)).toBeLessThanOrEqual(before + 1);

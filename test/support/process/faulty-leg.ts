@@ -3,7 +3,7 @@
 // Importing this module registers a hook that removes all servers and mounts after each test.
 import { spawnSync } from 'node:child_process';
 import { existsSync, mkdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
-import { basename, join } from 'node:path';
+import { join } from 'node:path';
 import { crc32 } from 'node:zlib';
 
 import { ERRNO } from '../../../core/base/errno.ts';
@@ -19,8 +19,8 @@ import { pollUntil } from '../util/poll.ts';
 /** A file on which one kind of operation fails between `injectFault` and `clearFault`. */
 export interface FaultyLeg {
   readonly path: string;
-  /** By default, the seed chooses the errno. */
-  injectFault(errno?: DiskErrnoName): void;
+  /** Returns the errno, which the seed chooses by default. */
+  injectFault(errno?: DiskErrnoName): DiskErrnoName;
   clearFault(): void;
   /** Stops nbdkit with SIGSTOP, so that I/O on the file hangs until `resumeServer`. */
   pauseServer(): void;
@@ -95,8 +95,9 @@ export async function createFaultyLeg(
   return {
     path: fuse,
     injectFault: (errno) => {
-      setErrno(mount, errno);
+      const name = setErrno(mount, errno);
       writeFileSync(trigger, '');
+      return name;
     },
     clearFault: () => rmSync(trigger, { force: true }),
     pauseServer: () => pauseProcess(readPidFile(pid)),
@@ -122,13 +123,18 @@ function buildErrnoLibrary(): string {
 }
 
 /**
- * Sets the errno with which the file in `mount` reports the export's EIO. The default depends on the seed, the
- * test and the mount. It is neither ENOSPC, which means that the disk works, nor EAGAIN, which a retry absorbs.
+ * Returns an errno that depends on the seed and the test. It is neither ENOSPC, which means that the disk
+ * works, nor EAGAIN, which a retry absorbs.
  */
-function setErrno(mount: string, name?: DiskErrnoName): void {
-  const prng = new Prng(SEED + crc32(`${expect.getState().currentTestName} ${basename(mount)[0]}`));
-  const failures = DISK_ERRNO_NAMES.filter((other) => other !== 'ENOSPC' && other !== 'EAGAIN');
-  writeFileSync(`${mount}.errno`, String(ERRNO[name ?? prng.pick(failures)]));
+function pickErrno(): DiskErrnoName {
+  const prng = new Prng(SEED + crc32(expect.getState().currentTestName ?? ''));
+  return prng.pick(DISK_ERRNO_NAMES.filter((name) => name !== 'ENOSPC' && name !== 'EAGAIN'));
+}
+
+/** Sets the errno with which the file in `mount` reports the export's EIO, and returns it. */
+function setErrno(mount: string, name = pickErrno()): DiskErrnoName {
+  writeFileSync(`${mount}.errno`, String(ERRNO[name]));
+  return name;
 }
 
 /**
