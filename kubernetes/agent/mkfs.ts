@@ -5,8 +5,9 @@
 
 /**
  * mkfs.xfs cannot turn all features off, and rejects the names of those that are newer than itself. Each release of
- * xfsprogs therefore comes with a file that names all of its features as they were for one kernel (`-c` in mkfs.xfs(8)).
- * This one is the oldest with timestamps after 2038. Its newest features are `bigtime` and `inobtcount` (Linux 5.10).
+ * xfsprogs therefore comes with a file that names all of its features as they were for one kernel
+ * (`-c` in mkfs.xfs(8)). This one is the oldest with timestamps after 2038. Its newest features are `bigtime` and
+ * `inobtcount` (Linux 5.10).
  */
 const XFS_PROFILE = '/usr/share/xfsprogs/mkfs/lts_5.15.conf';
 

@@ -330,7 +330,8 @@ export class RegionScrubber
    *
    * The chunk is read again if the region became inconsistent during the reads, or if a leg failed
    * or went out of sync during that time. After a read error, the chunk is halved until the error
-   * is confined to one block, or the chunk can be rewritten as a whole. If all legs are unreachable, the region ends as `unreadable`.
+   * is confined to one block, or the chunk can be rewritten as a whole. If all legs are unreachable,
+   * the region ends as `unreadable`.
    */
   onLegsRead(): void {
     this.rememberSlowErrors();

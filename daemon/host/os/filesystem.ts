@@ -37,6 +37,7 @@ export function isInMemoryFilesystem(fsMagic: number): boolean {
   return fsMagic === 0x01021994 || fsMagic === 0x858458f6;
 }
 
+/** Returns the storage of an open file or disk, whose status is `stats`. */
 export async function readStorage(fd: number, stats: BigIntStats): Promise<Storage> {
   // For a disk, statfs(2) would describe the tmpfs that holds its node.
   if (stats.isBlockDevice()) return { id: `disk ${stats.rdev}`, fsMagic: 0, isDisk: true };

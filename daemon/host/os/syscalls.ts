@@ -294,6 +294,20 @@ const PROTOTYPES = {
   prctl: 'int prctl(int option, ulong a, ulong b, ulong c, ulong d)',
 } as const;
 
+/** Makes a call on the thread pool, and returns its result or a negative errno. */
+function callOnPool(
+  koffi: Koffi,
+  call: NativeFunction,
+  ...args: readonly Argument[]
+): Promise<number> {
+  return new Promise((resolve) => {
+    call.async(...args, (error, value) => {
+      if (error === null) resolve(value === -1 ? -koffi.errno() : value);
+      else resolve(-ERRNO.EAGAIN);
+    });
+  });
+}
+
 function createSystemCalls(koffi: Koffi): SystemCalls {
   // Loading null searches the running process, which includes the C library.
   const library = koffi.load(null);
@@ -304,10 +318,8 @@ function createSystemCalls(koffi: Koffi): SystemCalls {
   /** Converts a libc return value, where -1 means failure, to the result or a negative errno. */
   const result = (value: number): number => (value === -1 ? -koffi.errno() : value);
   const errno = (value: number): number => (value === -1 ? koffi.errno() : ERRNO.OK);
-  const callAsync = (call: NativeFunction, ...args: readonly Argument[]): Promise<number> =>
-    new Promise((resolve) => {
-      call.async(...args, (error, value) => resolve(error === null ? errno(value) : ERRNO.EAGAIN));
-    });
+  const callAsync = async (call: NativeFunction, ...args: readonly Argument[]): Promise<number> =>
+    Math.max(0, -(await callOnPool(koffi, call, ...args)));
   return {
     flock: (fd, operation) => errno(c.flock(fd, operation)),
     flockAsync: (fd, operation) => callAsync(c.flock, fd, operation),
@@ -339,12 +351,7 @@ function createSystemCalls(koffi: Koffi): SystemCalls {
     setMtime: (fd, mtimeNs) => callAsync(c.futimens, fd, encodeMtime(mtimeNs)),
     getXattrSize: (path, name) => result(c.getxattr(path, name, null, 0)),
     lseek: (...args) => result(c.lseek(...args)),
-    seekDataAsync: (fd) =>
-      new Promise((resolve) => {
-        c.lseek.async(fd, 0, SEEK.DATA, (error, value) =>
-          resolve(error === null ? result(value) : -ERRNO.EAGAIN),
-        );
-      }),
+    seekDataAsync: (fd) => callOnPool(koffi, c.lseek, fd, 0, SEEK.DATA),
     fiemap: (fd, map) =>
       result(c.ioctlPointer(fd, FS_IOC_FIEMAP, new Int32Array(map.buffer, map.byteOffset))),
     peerCredentials: (fd) => peerCredentials(c.getsockopt, fd),

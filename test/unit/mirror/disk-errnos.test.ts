@@ -21,9 +21,8 @@ function injectFault(leg: FixtureLeg, op: ReqOp, errno: number): void {
   const submit = leg.submit.bind(leg);
   leg.submit = (bio) => {
     const isHit = bio.sector <= SECTOR && SECTOR < bio.sector + bio.sectors;
-    if (bio.op !== op || !isHit) return submit(bio);
-    bio.error = errno;
-    leg.loop.defer(bio);
+    if (bio.op === op && isHit) leg.loop.defer(Object.assign(bio, { error: errno }));
+    else submit(bio);
   };
 }
 
