@@ -6,6 +6,7 @@
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import { REQ_FLAG } from '../../../core/block/op.ts';
 import type { Task } from '../../../core/block/task.ts';
+import { ControlError } from '../../../core/control/error.ts';
 import { snapshotError } from '../../../core/control/snapshots.ts';
 import type { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { DeviceIo, IoBuffer } from '../../../core/snapshot/io.ts';
@@ -30,13 +31,15 @@ export const BAD_BLOCK_CALLS = {
   'zero-bad-blocks': defineCall<{ firstSector: number }, ZeroingStep>((parts, args, reply) => {
     const { name, loop } = requireMirror(parts);
     runTask(loop, zeroBadBlocks(parts, args.firstSector), (result) => {
-      if (result.ok) reply.done(result.value);
-      else reply.reject(snapshotError(`zero the bad blocks of ${name}`, name, result.failure));
+      if (!result.ok)
+        reply.reject(snapshotError(`zero the bad blocks of ${name}`, name, result.failure));
+      else if (result.value instanceof ControlError) reply.reject(result.value);
+      else reply.done(result.value);
     });
   }),
 };
 
-function* zeroBadBlocks(parts: BuiltDevice, firstSector: number): Task<ZeroingStep> {
+function* zeroBadBlocks(parts: BuiltDevice, firstSector: number): Task<ZeroingStep | ControlError> {
   const { top, suspendable } = parts;
   const mirror = requireMirror(parts);
   const ofOrigin = new DeviceIo(top.layer ?? suspendable, allocateAligned);
@@ -60,13 +63,22 @@ function* zeroBadBlocks(parts: BuiltDevice, firstSector: number): Task<ZeroingSt
       yield* io.write([{ sector, sectors }], [zeros], REQ_FLAG.FUA);
       zeroedSectors += sectors;
       // If even the zeros cannot be read, the fault is not in the blocks, and no more may be overwritten.
-      if (showsBadBlocks(mirror, sector)) yield* io.read(sector, sectors, content);
+      if (showsBadBlocks(mirror, sector) && !(yield* attempt(io.read(sector, sectors, content))).ok)
+        return createUnreadableZerosError(mirror.name, sector);
     }
   }
   mirror.resync.obstacles.clear();
   mirror.scrub.pass.findings.forgetLostRanges();
   mirror.resync.retryNow();
   return { zeroedSectors, nextSector: null };
+}
+
+function createUnreadableZerosError(name: string, sector: number): ControlError {
+  return new ControlError(
+    'io',
+    `the bad block of ${name} at sector ${sector} has been overwritten with zeros, but no leg can read it even now, ` +
+      'so no further block was changed. Check the cables, and replace the disks if they are at fault',
+  );
 }
 
 /** Extends a bad range to the end of its region if the resync has given up there, and may not have read the rest. */

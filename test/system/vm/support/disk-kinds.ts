@@ -137,7 +137,8 @@ function listSteps(kind: DiskKind): Step[] {
     'gives up a block that has a medium error on both disks': `
       damage; fails dmio scrub data
       # Unlike a real disk, scsi_debug does not remap a written sector, so the command cannot read its zeros back.
-      fails dmio zero-bad-blocks data; heal
+      fails dmio zero-bad-blocks data 2> /root/error; heal
+      grep 'has been overwritten with zeros, but no leg can read it' /root/error
       cp /root/pattern /root/expected
       dd if=/dev/zero of=/root/expected bs=4k seek=256 count=1 conv=notrunc status=none
       holds $a /root/expected; holds $b /root/expected`,
