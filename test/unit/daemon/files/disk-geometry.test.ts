@@ -1,5 +1,5 @@
 // Tests what openFileDevice finds out about the disk that holds a leg. The disks are loop devices.
-import { mkdirSync, writeFileSync } from 'node:fs';
+import { mkdirSync, statSync, writeFileSync } from 'node:fs';
 import { basename, join } from 'node:path';
 
 import { openFileDevice } from '../../../../daemon/host/files/open-file.ts';
@@ -44,6 +44,13 @@ describe('cache=none in a filesystem on a 4Kn disk', () => {
     await device.close();
     expect(device.limits.logicalBlockSize).toBe(4096);
   });
+});
+
+it('keeps the modification time of a file whose alignment needs a write', async () => {
+  const path = join(dir, 'sparse');
+  runProgram('sh', '-c', 'truncate --size 1M $0 && touch --date @1000 $0', path);
+  await (await openFileDevice(path, { ...WRITE, cache: 'none' })).close();
+  expect(statSync(path).mtimeMs).toBe(1_000_000);
 });
 
 it('refuses a zoned disk by name', async () => {
