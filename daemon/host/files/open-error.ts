@@ -77,6 +77,7 @@ const ERRORS_BY_CODE: Readonly<Record<string, readonly [OpenErrorCode, string]>>
   EBUSY: ['busy', 'is in use by the system, for example as a mounted filesystem'],
   ETXTBSY: ['busy', 'is in use as a running program'],
   EEXIST: ['failed', 'is a dangling symbolic link, or was just created by another process'],
+  EINVAL: ['failed', 'cannot be opened: invalid argument'],
   ENOSPC: ['no-space', 'cannot be created: no space left on the filesystem'],
   EDQUOT: ['no-space', 'cannot be created: disk quota exceeded'],
   EFBIG: ['size', 'cannot be created: the size exceeds the limit of its filesystem'],

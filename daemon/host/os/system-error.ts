@@ -36,9 +36,8 @@ const ERRNO_MESSAGES: Readonly<Record<string, string>> = {
 /** The errors that concern a path, a request, free space or the resources of this process. */
 const HARMLESS_CODES = new Set([
   ...['ENOENT', 'EEXIST', 'ENOTDIR', 'EISDIR', 'ENOTEMPTY', 'ELOOP', 'ENAMETOOLONG', 'EXDEV'],
-  ...['EACCES', 'EPERM', 'EROFS', 'ETXTBSY', 'EBUSY', 'EINTR', 'EAGAIN'],
-  ...['EBADF', 'EINVAL', 'ENOTSUP', 'ENOSYS'],
-  ...['ENOSPC', 'EDQUOT', 'EFBIG', 'EMFILE', 'ENFILE', 'ENOMEM'],
+  ...['EACCES', 'EPERM', 'EROFS', 'ETXTBSY', 'EBADF', 'EINTR', 'EAGAIN'],
+  ...['ENOSPC', 'EDQUOT', 'EFBIG', 'ENOSYS', 'EMFILE', 'ENFILE', 'ENOMEM'],
 ]);
 
 /**
