@@ -2,10 +2,11 @@
 // or at the moment that they have ended. Counting operations reaches the inside of a command whatever
 // the speed of the machine, which a delay cannot.
 import { existsSync } from 'node:fs';
-import { constants } from 'node:os';
 import { dirname } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
+import { ERRNO } from '../../../core/base/errno.ts';
+import { pickFailureErrno, type DiskErrnoName } from '../../support/disk-errnos.ts';
 import type { Prng } from '../../support/util/prng.ts';
 import type { Action, Context, Plan } from '../action.ts';
 import type { Operation } from '../storage/interceptor.ts';
@@ -53,7 +54,7 @@ const describeHit = ({ call, path }: Operation): string => `, which was ${call} 
 export interface InjectedError {
   readonly target: 'state' | 'backups' | 'legs';
   readonly kind: 'change' | 'read';
-  readonly code: 'EIO' | 'ENOSPC';
+  readonly code: DiskErrnoName;
   /** True if all later operations of this kind fail too, until the commands have ended. */
   readonly isLasting: boolean;
   readonly ordinal: number;
@@ -68,8 +69,9 @@ function chooseError(context: Context, previous: InjectedError | undefined): Inj
     // A running device does not depend on reading the state directory.
     const mayRead = target !== 'state' || isRestart(context) || !context.device.isRunning;
     const kind = mayRead && prng.ratio(1, 2) ? 'read' : 'change';
-    const code = kind === 'change' ? prng.pick(['EIO', 'ENOSPC'] as const) : 'EIO';
+    const isFull = kind === 'change' && !prng.ratio(1, 2);
     const ordinal = pickOrdinal(prng, target === 'backups' ? [8, 32, 64] : [2, 4, 8, 16, 32]);
+    const code = isFull ? 'ENOSPC' : pickFailureErrno(`${target} ${kind} ${ordinal}`);
     return { target, kind, code, isLasting, ordinal };
   }
   const ordinal = previous.ordinal + prng.between(1, 3 + (previous.ordinal >> 1));
@@ -95,7 +97,7 @@ function planError(context: Context): Plan {
         if (count === ordinal) plan.text += describeHit(operation);
         world.lastError = error;
         world.onFault(victim);
-        return constants.errno[code];
+        return ERRNO[code];
       });
       await others?.finally(() => interceptor.setHandler(null));
     },

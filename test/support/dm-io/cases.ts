@@ -5,6 +5,7 @@
 // memory: a page list (`pages`), an array of BioVecs (`vecs`) and a contiguous buffer (`vm`).
 // model.ts defines the expected outcome.
 import { ERRNO } from '../../../core/base/errno.ts';
+import { DISK_ERRNOS } from '../disk-errnos.ts';
 import { Prng } from '../util/prng.ts';
 import { MAX_SECTORS, SECTOR_SIZE } from '../../../core/base/units.ts';
 import { BioVec } from '../../../core/block/bio.ts';
@@ -148,7 +149,7 @@ function addFaults(prng: Prng, disk: FakeDisk): void {
   for (let faults = prng.between(1, 3); faults > 0; faults -= 1) {
     const start = prng.below(DISK_SECTORS);
     const end = start + prng.pick([1, 1, 4, DISK_SECTORS]);
-    const errno = prng.pick([ERRNO.EIO, ERRNO.ENOSPC, ERRNO.ETIMEDOUT]);
+    const errno = prng.pick([...DISK_ERRNOS, ERRNO.ENOSPC, ERRNO.ENOSPC, ERRNO.ENOSPC]);
     disk.fail(prng.ratio(1, 8) ? REQ_OP.WRITE_ZEROES : prng.pick(ops), start, end, errno);
   }
 }

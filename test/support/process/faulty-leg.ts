@@ -4,13 +4,10 @@
 import { spawnSync } from 'node:child_process';
 import { existsSync, mkdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
-import { crc32 } from 'node:zlib';
 
 import { ERRNO } from '../../../core/base/errno.ts';
-import { DISK_ERRNO_NAMES } from '../disk-errnos.ts';
-import { SEED } from '../long-run.ts';
+import { pickFailureErrno, type DiskErrnoName } from '../disk-errnos.ts';
 import { ROOT } from '../root.ts';
-import { Prng } from '../util/prng.ts';
 import { createTempDir } from '../util/temp-dir.ts';
 import { runProgram, runSync } from './run.ts';
 import { pauseProcess } from './test-process.ts';
@@ -29,8 +26,6 @@ export interface FaultyLeg {
   freeze(): void;
   thaw(): void;
 }
-
-type DiskErrnoName = (typeof DISK_ERRNO_NAMES)[number];
 
 const cleanups: (() => void)[] = [];
 
@@ -122,17 +117,8 @@ function buildErrnoLibrary(): string {
   return library;
 }
 
-/**
- * Returns an errno that depends on the seed and the test. It is neither ENOSPC, which means that the disk
- * works, nor EAGAIN, which a retry absorbs.
- */
-function pickErrno(): DiskErrnoName {
-  const prng = new Prng(SEED + crc32(expect.getState().currentTestName ?? ''));
-  return prng.pick(DISK_ERRNO_NAMES.filter((name) => name !== 'ENOSPC' && name !== 'EAGAIN'));
-}
-
 /** Sets the errno with which the file in `mount` reports the export's EIO, and returns it. */
-function setErrno(mount: string, name = pickErrno()): DiskErrnoName {
+function setErrno(mount: string, name = pickFailureErrno()): DiskErrnoName {
   writeFileSync(`${mount}.errno`, String(ERRNO[name]));
   return name;
 }

@@ -14,6 +14,7 @@ import { at } from '../../sim/util/at.ts';
 import { createManualLoop, runUntilIdle } from '../../support/fakes/manual-loop.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { submitToMirror, createMirror } from '../../support/fakes/mirror.ts';
+import { pickFailureErrno } from '../../support/disk-errnos.ts';
 import { MirrorFixture } from './mirror-fixture.ts';
 
 const PENDING = -1;
@@ -86,7 +87,7 @@ describe('a superblock update that records one leg failure and fails on a second
     const { survivor, result, resume } = failTwoLegs(start);
     survivor.failureRule = { op: REQ_OP.WRITE, area: 'superblock' };
     resume();
-    expect(result.errno).toBe(ERRNO.EIO);
+    expect(result.errno).toBe(ERRNO[pickFailureErrno()]);
   });
 
   it('leads to a split-brain refusal if the failed legs are activated after the acknowledgment', () => {

@@ -5,6 +5,7 @@ import { ERRNO } from '../../../core/base/errno.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 import { at } from '../../sim/util/at.ts';
+import { pickFailureErrno } from '../../support/disk-errnos.ts';
 import { ManualClock } from '../../support/fakes/manual-clock.ts';
 import { createManualLoop, runUntilIdle } from '../../support/fakes/manual-loop.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
@@ -16,21 +17,21 @@ export const REGION_SECTORS = 1024;
 const REGIONS = 32;
 
 /**
- * Makes reads of the given sectors fail with EIO until they are overwritten, zeroed or discarded,
+ * Makes reads of the given sectors fail until they are overwritten, zeroed or discarded,
  * like bad sectors that a disk remaps on write. Replaces any earlier fault of the device.
  */
 export function addBadSectors(device: MemoryDevice, ...sectors: number[]): void {
   const bad = new Set(sectors);
   device.fault = ({ op, sector, sectors: count }) => {
     const hits = [...bad].filter((badSector) => sector <= badSector && badSector < sector + count);
-    if (op === REQ_OP.READ) return hits.length > 0 ? ERRNO.EIO : ERRNO.OK;
+    if (op === REQ_OP.READ) return hits.length > 0 ? ERRNO[pickFailureErrno()] : ERRNO.OK;
     for (const badSector of hits) bad.delete(badSector);
     return ERRNO.OK;
   };
 }
 
 /**
- * Makes the next `count` writes that cover `sector` fail with EIO. Earlier faults stay in effect.
+ * Makes the next `count` writes that cover `sector` fail. Earlier faults stay in effect.
  */
 export function failWrites(device: MemoryDevice, count: number, sector: number): void {
   const { fault } = device;
@@ -40,7 +41,7 @@ export function failWrites(device: MemoryDevice, count: number, sector: number):
       bio.op === REQ_OP.WRITE && bio.sector <= sector && sector < bio.sector + bio.sectors;
     if (!isTarget || left === 0) return fault?.(bio) ?? ERRNO.OK;
     left -= 1;
-    return ERRNO.EIO;
+    return ERRNO[pickFailureErrno()];
   };
 }
 

@@ -6,6 +6,7 @@ import type { ChangeFailure } from '../../../core/mirror/change.ts';
 import { computeMinLegSectors, locateChecksums } from '../../../core/mirror/format/layout.ts';
 import { failLeg, reAddLeg } from '../../../core/mirror/legs/membership.ts';
 import { at } from '../../sim/util/at.ts';
+import { pickFailureErrno } from '../../support/disk-errnos.ts';
 import { MirrorFixture, REGION_SECTORS, type FixtureLeg } from './mirror-fixture.ts';
 
 const SMALL_REGIONS = 16;
@@ -92,7 +93,7 @@ it('keeps the old size if the old metadata cannot be zeroed, and zeroes it after
     if (leg.metadata.oldMetadata !== null)
       device.failureRule = { op: REQ_OP.WRITE_ZEROES, area: 'anywhere' };
   });
-  expect(failure).toEqual({ code: 'io', errno: ERRNO.EIO, leg: 'leg1' });
+  expect(failure).toEqual({ code: 'io', errno: ERRNO[pickFailureErrno()], leg: 'leg1' });
   expect(mirror.sectors).toBe(fixture.dataSectors);
   expect(fixture.states()).toBe('in-sync in-sync');
   device.failureRule = null;

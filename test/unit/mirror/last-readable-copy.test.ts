@@ -30,6 +30,7 @@ import {
   interceptNext,
   type FaultyFixture,
 } from './faulty-fixture.ts';
+import { pickFailureErrno } from '../../support/disk-errnos.ts';
 import { editable } from '../../support/editable.ts';
 
 describe('a leg that holds the last readable copy of a region (I10)', () => {
@@ -85,19 +86,19 @@ describe('a leg that holds the last readable copy of a region (I10)', () => {
   // when a different export has taken its place.
   it.each([
     ['stays in the mirror if a write times out', ERRNO.TIMED_OUT, 'in-sync resyncing', 7],
-    ['is ejected if it has been truncated', ERRNO.SECTORS_MISSING, 'in-sync failed', -ERRNO.EIO],
+    ['is ejected if it has been truncated', ERRNO.SECTORS_MISSING, 'in-sync failed', null],
     [
       'is ejected if it has been replaced by another device',
       ERRNO.REPLACED,
       'in-sync failed',
-      -ERRNO.EIO,
+      null,
     ],
   ])('%s', (_, errno, expected, byte) => {
     const { b, mirror, read, write, states } = startWithBadSector();
     b.fault = ({ op }) => (op === REQ_OP.WRITE ? errno : ERRNO.OK);
     expect(write(OTHER_SECTOR, 9)).toBe(0);
     expect(states()).toEqual(expected);
-    expect(read(BAD_SECTOR)).toEqual(byte);
+    expect(read(BAD_SECTOR)).toEqual(byte ?? -ERRNO[pickFailureErrno()]);
     expect(read(OTHER_SECTOR)).toBe(9);
     expect(at(mirror.legs, 1).outOfSync.count).toBe(errno === ERRNO.TIMED_OUT ? 1 : mirror.regions);
   });
@@ -211,7 +212,7 @@ it('repairs a bad sector of the only in-sync leg from a re-added leg', () => {
   expect(ejectLegManually(mirror, leg)).toBe(true);
   runUntilIdle(mirror.loop);
   addBadSectors(a, bad);
-  expect(read(bad)).toBe(-ERRNO.EIO);
+  expect(read(bad)).toBe(-ERRNO[pickFailureErrno()]);
   reAddLeg(mirror, leg, b, true, () => undefined);
   runUntilIdle(mirror.loop);
   expect(states()).toBe('in-sync in-sync');
@@ -244,7 +245,7 @@ it.each([
     if (isClean) {
       failWrites(a, 1, inconsistentSector);
       failWrites(b, 1, inconsistentSector);
-      expect(write(inconsistentSector, 9)).toBe(ERRNO.EIO);
+      expect(write(inconsistentSector, 9)).toBe(ERRNO[pickFailureErrno()]);
     } else c.bytes.fill(9, inconsistentSector * 512, (inconsistentSector + 1) * 512);
     expect([read(inconsistentSector), read(inconsistentSector), read(inconsistentSector)]).toEqual([
       7, 7, 7,
@@ -263,7 +264,7 @@ describe('a sector that no leg can read', () => {
     addBadSectors(fixture.a, bad);
     addBadSectors(fixture.b, bad);
     expect([fixture.read(bad), fixture.read(bad), fixture.read(bad)]).toEqual(
-      Array(3).fill(-ERRNO.EIO),
+      Array(3).fill(-ERRNO[pickFailureErrno()]),
     );
     fixture.advanceSeconds(1);
     return fixture;
@@ -305,7 +306,7 @@ describe('a sector that no leg can read', () => {
     runUntilIdle(mirror.loop);
     addBadSectors(a, bad);
     addBadSectors(b, bad);
-    expect([read(bad), read(bad), read(bad)]).toEqual(Array(3).fill(-ERRNO.EIO));
+    expect([read(bad), read(bad), read(bad)]).toEqual(Array(3).fill(-ERRNO[pickFailureErrno()]));
     mirror.resync.pauseManually();
     reAddLeg(mirror, c, device, true, () => undefined);
     runUntilIdle(mirror.loop);

@@ -28,6 +28,7 @@ import {
 import type { MirrorOptions } from '../../../core/mirror/options.ts';
 import { createUnitCacheMemory } from '../../../core/mirror/checksums/unit-cache.ts';
 import { MirrorDevice } from '../../../core/mirror/mirror.ts';
+import { pickFailureErrno } from '../../support/disk-errnos.ts';
 import { ManualClock } from '../../support/fakes/manual-clock.ts';
 import { createManualLoop, runUntilIdle } from '../../support/fakes/manual-loop.ts';
 import { makeIncarnationId, makeUuid } from './superblock-builders.ts';
@@ -51,7 +52,7 @@ interface SubmittedBio {
 
 /** An in-memory leg that logs each bio in the fixture, and can fail or hold back selected bios. */
 export class FixtureLeg extends MemoryDevice {
-  /** Bios with this operation and area fail with EIO. Null means that no bio fails. */
+  /** Bios with this operation and area fail. Null means that no bio fails. */
   failureRule: {
     readonly op: ReqOp;
     readonly area: DiskArea | 'anywhere';
@@ -88,7 +89,7 @@ export class FixtureLeg extends MemoryDevice {
       super.submit(bio);
       return;
     }
-    bio.error = ERRNO.EIO;
+    bio.error = ERRNO[pickFailureErrno()];
     this.loop.defer(bio);
   }
 

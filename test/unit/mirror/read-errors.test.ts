@@ -8,6 +8,7 @@
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import type { MemoryDevice } from '../../support/fakes/memory-device.ts';
+import { pickFailureErrno } from '../../support/disk-errnos.ts';
 import {
   createFaultyFixture,
   REGION_SECTORS,
@@ -61,7 +62,10 @@ it('keeps both legs if neither can read a sector, and still serves the rest of t
   const [badOnBoth, badOnOne] = [5 * REGION_SECTORS + 40, 5 * REGION_SECTORS + 140];
   addBadSectors(a, badOnBoth);
   addBadSectors(b, badOnBoth, badOnOne);
-  expect([read(badOnBoth), read(badOnBoth)]).toEqual([-ERRNO.EIO, -ERRNO.EIO]);
+  expect([read(badOnBoth), read(badOnBoth)]).toEqual([
+    -ERRNO[pickFailureErrno()],
+    -ERRNO[pickFailureErrno()],
+  ]);
   expect(states()).toBe('in-sync in-sync');
   expect([read(badOnOne), read(badOnOne)]).toEqual([7, 7]);
 });

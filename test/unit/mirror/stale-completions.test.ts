@@ -10,6 +10,7 @@ import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { at } from '../../sim/util/at.ts';
 import { runUntilIdle } from '../../support/fakes/manual-loop.ts';
+import { pickFailureErrno } from '../../support/disk-errnos.ts';
 import {
   REGION_SECTORS,
   addBadSectors,
@@ -70,7 +71,7 @@ it('does not overwrite a good leg with old data from a resync source that has lo
   // Leg `b` may also have lost the sectors that only it could read. As on a single disk, they fail
   // until they are rewritten.
   for (const sector of [BAD_ON_A, ONLY_ON_B]) {
-    expect(read(sector)).toBe(-ERRNO.EIO);
+    expect(read(sector)).toBe(-ERRNO[pickFailureErrno()]);
     expect(write(sector, 6)).toBe(0);
   }
   runResync();

@@ -11,6 +11,7 @@ import { isTooSlow } from '../../../core/mirror/zeroing/policy.ts';
 import { ZeroWriter } from '../../../core/mirror/zeroing/zero-writer.ts';
 import { at } from '../../sim/util/at.ts';
 import { Prng } from '../../support/util/prng.ts';
+import { pickFailureErrno } from '../../support/disk-errnos.ts';
 import { MirrorFixture, FixtureLeg } from './mirror-fixture.ts';
 import { makeUuid } from './superblock-builders.ts';
 
@@ -89,7 +90,7 @@ it('writes each sector once when mkfs zeroes a journal in small requests', () =>
 it('fails a first write if no leg can be zeroed, and keeps the space unzeroed', () => {
   const fixture = createUnzeroedMirror();
   for (const leg of fixture.legs) leg.failureRule = { op: REQ_OP.WRITE_ZEROES, area: 'data' };
-  expect(fixture.writeSectors(4 * REGION, 8, 1)).toBe(ERRNO.EIO);
+  expect(fixture.writeSectors(4 * REGION, 8, 1)).toBe(ERRNO[pickFailureErrno()]);
   expect(fixture.mirror.dirtyLog.unzeroed.isWhole(4)).toBe(true);
   expect(fixture.states()).toBe('in-sync in-sync');
 });
@@ -99,7 +100,7 @@ it('reports that no leg accepts the zeros, until the background work succeeds ag
   for (const leg of fixture.legs) leg.failureRule = { op: REQ_OP.WRITE_ZEROES, area: 'data' };
   fixture.mirror.throttle.limits = DEFAULT_RESYNC_RATE;
   fixture.advanceTime(10_000);
-  expect(fixture.mirror.zeroing.progress()).toMatchObject({ error: 'EIO' });
+  expect(fixture.mirror.zeroing.progress()).toMatchObject({ error: pickFailureErrno() });
   for (const leg of fixture.legs) leg.failureRule = null;
   fixture.advanceTime(60_000);
   expect(fixture.mirror.zeroing.progress()).toBeNull();
