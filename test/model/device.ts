@@ -329,7 +329,9 @@ export class Device {
       isRunning || hasEnded || !this.isScrubbing,
       `${this.name}: a running scrub has disappeared without a scrub-finished event`,
     );
-    this.isScrubbing = isRunning && !hasEnded;
+    // One scrub may have finished, and the next one started, since the last observation.
+    const last = this.events.findLast(({ kind }) => /^scrub-(started|finished)$/.test(kind));
+    this.isScrubbing = isRunning && last?.kind !== 'scrub-finished';
   }
 
   private checkKnownCorruption(status: DeviceStatus): void {
