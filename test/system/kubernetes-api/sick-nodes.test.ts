@@ -220,6 +220,10 @@ describe('a sick node', () => {
     expect(await listLegNodes('copied')).toEqual([name, second.name]);
     expect(first.listLegFiles('copied')).toHaveLength(1);
     await second.powerOn();
+    await cluster.waitUntil(
+      'the volume has failed over',
+      async () => !(await cluster.readVolume('copied')).status.staged,
+    );
     await expectFilled(await second.use('copied'), 1);
     await second.release('copied');
     await cluster.deleteVolumes('copied');
